@@ -34,7 +34,8 @@ pub(crate) struct FileSelection {
 /// One entry of the index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrackedFile {
-    /// The file's metadata when `content` was last verified.
+    /// The file's metadata when `content` was last verified. The stamp of a file that is gone has the time when that
+    /// was noticed, and is provisional until the file counts as deleted.
     pub(crate) stamp: FileStamp,
     /// The end of the last record that was read.
     pub(crate) offset: u64,

@@ -66,7 +66,7 @@ pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment, read_bu
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
 pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};
-pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};
+pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern, SimilarFiles};
 pub use spec::generator::Generator;
 #[cfg(test)]
 pub(crate) use spec::generator::NEXMARK_COLUMNS;

@@ -5,7 +5,9 @@
 //! keeps both their number and the write amplification logarithmic.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
+use super::listing::unix_ns;
 use crate::storage::file_index::{FileSelection, IndexSnapshot, TrackedFile};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
@@ -17,6 +19,8 @@ const MAX_INLINE_CHANGES: usize = 8;
 pub(super) const MAX_GONE_FILES: usize = 10_000;
 /// Maximum number of gone files that are forgotten at a time.
 const MAX_FORGOTTEN_PER_LISTING: usize = 10_000;
+/// A file that is moved or replaced is back within this time. One that is missing for longer has been deleted.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of recent events that are kept for the job's status.
 const MAX_EVENTS: usize = 3;
 
@@ -131,9 +135,27 @@ impl FileIndex {
 
     /// Records that the file is no longer found under `name`. One without read records is forgotten.
     pub(super) fn mark_gone(&mut self, name: &str) {
-        let Some(entry) = self.remove(name).filter(|entry| entry.records > 0) else { return };
+        let Some(mut entry) = self.remove(name).filter(|entry| entry.records > 0) else { return };
+        entry.stamp.changed_ns = 0;
+        entry.stamp.provisional = true;
+
         let last = self.gone().next_back().and_then(|(key, _)| key.split('/').nth(1)?.parse::<u64>().ok());
         self.set(&format!("/{:016}/{name}", last.map_or(0, |last| last + 1)), entry);
+    }
+
+    /// Records that the listing at `now` has no successor of any gone file. Time in which the job does not run proves
+    /// nothing, so a deletion takes two such listings.
+    pub(super) fn confirm_deletions(&mut self, now: SystemTime) {
+        let unconfirmed = self.gone().filter(|(_, entry)| entry.stamp.provisional);
+        for (key, mut entry) in unconfirmed.map(|(key, entry)| (key.clone(), *entry)).collect::<Vec<_>>() {
+            if entry.stamp.changed_ns == 0 {
+                entry.stamp.changed_ns = unix_ns(now);
+            }
+            entry.stamp.provisional = entry.stamp.changed_within(MOVE_TIMEOUT, now);
+            // The next driver must come to the same verdict on a file that resembles this one.
+            self.needs_commit |= !entry.stamp.provisional;
+            self.set(&key, entry);
+        }
     }
 
     /// Forgets the oldest gone files above the limit, of those `count` that were gone before the last listing. A single
@@ -151,6 +173,11 @@ impl FileIndex {
         self.events.push(event);
         self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
     }
+}
+
+/// Returns whether a gone file was read to its end and then deleted, as opposed to moved or replaced.
+pub(super) fn is_deleted(gone: TrackedFile) -> bool {
+    gone.done && !gone.stamp.provisional
 }
 
 /// Returns the last path of a gone file, given its key.

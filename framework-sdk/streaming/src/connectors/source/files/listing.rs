@@ -52,7 +52,7 @@ impl FileStamp {
     }
 }
 
-fn unix_ns(time: SystemTime) -> u64 {
+pub(super) fn unix_ns(time: SystemTime) -> u64 {
     u64::try_from(since_unix_epoch(time).as_nanos()).unwrap_or(u64::MAX)
 }
 

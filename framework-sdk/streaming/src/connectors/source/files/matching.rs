@@ -1,12 +1,15 @@
 //! Matching of files that have no index entry with the files that are gone.
+//!
+//! Equal content alone does not make two files one: a drop directory can receive the same records twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::fingerprint::{ContentHasher, read_head};
-use super::index::{FileIndex, former_name};
+use super::index::{FileIndex, former_name, is_deleted};
+use super::listing::Listing;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::{classify, partition_values};
-use crate::language::job::Source;
+use crate::language::job::{Directory, SimilarFiles, Source};
 use crate::storage::file_index::{FileStamp, Fingerprint, TrackedFile};
 
 /// A listed file that has no entry.
@@ -18,7 +21,7 @@ pub(super) struct Candidate<'a> {
     /// It may be the beginning of a gone file.
     pub(super) may_be_partial: bool,
     /// The read contents of gone files that it begins with, shortest first.
-    matches: Vec<Fingerprint>,
+    pub(super) matches: Vec<Fingerprint>,
 }
 
 /// What it means if a file begins with some content.
@@ -99,14 +102,67 @@ enum Evidence {
     Partition(Vec<(String, Option<String>)>),
 }
 
+/// A candidate that begins with all that was read of a gone file.
+pub(super) struct Resemblance<'a> {
+    pub(super) name: &'a str,
+    pub(super) stamp: FileStamp,
+    pub(super) former: &'a str,
+    pub(super) old: TrackedFile,
+}
+
+impl Resemblance<'_> {
+    /// Returns whether the candidate continues the gone file.
+    ///
+    /// # Errors
+    /// If only the job file can decide that.
+    pub(super) fn is_same_file(&self, dir: &Directory, listing: &Listing) -> Result<bool, SourceError> {
+        let Self { name, stamp, former, old } = *self;
+        let is_deleted = is_deleted(old);
+        let is_namesake = classify(name).unrotated == classify(former).unrotated;
+        // An object that is uploaded again has its old ID.
+        let is_same_inode = stamp.id == old.stamp.id && dir.bucket.is_none();
+        if !old.done || is_same_inode || (is_namesake && !is_deleted) {
+            return Ok(true);
+        }
+
+        match dir.similar_files {
+            SimilarFiles::Continue => Ok(true),
+            SimilarFiles::New => Ok(false),
+            SimilarFiles::Fail if is_deleted && !is_namesake => Ok(false),
+            SimilarFiles::Fail if !is_deleted && self.looks_moved(dir, listing) => Ok(true),
+            SimilarFiles::Fail => {
+                let detail = format!(
+                    "it begins like {former}, which was read and is gone; set `source.similar_files` to \"new\" to \
+                     read all of such a file, or to \"continue\" to skip the records that were read before"
+                );
+                Err(SourceError::invalid(name, detail))
+            }
+        }
+    }
+
+    /// Recognizes the ways to move a file that give it another inode and another name.
+    fn looks_moved(&self, dir: &Directory, listing: &Listing) -> bool {
+        let is_compressed = |name: &str| classify(name).uncompressed != name;
+        let was_compressed = is_compressed(self.name) && !is_compressed(self.former);
+        let was_truncated = listing.stamp(self.former).is_some_and(|stamp| stamp.id == self.old.stamp.id);
+
+        let has_same_file_name = self.name.rsplit('/').next() == self.former.rsplit('/').next();
+        let was_copied =
+            self.stamp.size == self.old.stamp.size && (dir.bucket.is_some() || has_same_file_name);
+        was_compressed || was_truncated || was_copied
+    }
+}
+
 /// Gives each gone file's entry to the candidate that fits it best, and removes that from `candidates`.
 ///
 /// # Errors
-/// If two candidates fit equally well.
+/// If two candidates fit equally well, or one may as well be a new file.
 pub(super) fn continue_gone_files(
     index: &mut FileIndex,
     candidates: &mut Vec<Candidate<'_>>,
     unread: &VanishedUnread,
+    dir: &Directory,
+    listing: &Listing,
 ) -> Result<(), SourceError> {
     let strongest_first: [fn(&str, FileStamp) -> Evidence; 3] = [
         |_, stamp| Evidence::Inode(stamp.id),
@@ -136,8 +192,20 @@ pub(super) fn continue_gone_files(
             }
 
             let groups = || matches.iter().rev().map(|content| (*content, evidence_of(name, stamp)));
-            if let Some((key, group)) = groups().find_map(|group| Some((gone.get_mut(&group)?.pop()?, group)))
-            {
+            let mut predecessor = None;
+            for group in groups() {
+                if let Some(keys) = gone.get_mut(&group)
+                    && let Some(key) = keys.last()
+                    && let Some(old) = index.get(key)
+                    && (Resemblance { name, stamp, former: former_name(key), old })
+                        .is_same_file(dir, listing)?
+                {
+                    predecessor = keys.pop().map(|key| (key, group));
+                    break;
+                }
+            }
+
+            if let Some((key, group)) = predecessor {
                 transfer(index, &key, name, stamp);
                 if is_guess {
                     guesses.insert(group, (key, name));

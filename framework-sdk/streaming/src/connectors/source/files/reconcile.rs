@@ -3,7 +3,7 @@
 //! A file keeps its entry while it begins with the content that was read from it. Otherwise that content is *gone*, and
 //! the file is a *candidate*, like any file with an unknown name. A candidate is, in this order:
 //!
-//! 1. a gone file under a new name, if it begins with all that was read of that file;
+//! 1. a gone file under a new name, if it begins with all that was read of that file and `matching.rs` agrees;
 //! 2. a copy, if it is the compressed namesake of an input file with the same content;
 //! 3. ambiguous, if it has the name and the first record of a file that was read;
 //! 4. a new file.
@@ -16,15 +16,15 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::fingerprint::{ContentHasher, read_head};
-use super::index::{FileIndex, former_name};
+use super::index::{FileIndex, former_name, is_deleted};
 use super::listing::Listing;
-use super::matching::{Candidate, GoneContents, VanishedUnread, continue_gone_files};
+use super::matching::{Candidate, GoneContents, Resemblance, VanishedUnread, continue_gone_files};
 use super::objects::RenameDetector;
 use super::open_file::is_sealed;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
 use crate::connectors::source::format::content::directory_of;
-use crate::language::job::{Directory, Source};
+use crate::language::job::{Directory, SimilarFiles, Source};
 use crate::storage::file_index::{FileStamp, ReadContent, TrackedFile};
 use crate::storage::position::Position;
 
@@ -172,7 +172,7 @@ impl<'a> Reconciler<'a> {
         let gone_before = self.index.gone().count();
         let vanished = self.check_known_files()?;
         let mut unmatched = self.find_candidates()?;
-        continue_gone_files(self.index, &mut unmatched, &vanished)?;
+        continue_gone_files(self.index, &mut unmatched, &vanished, self.dir, self.listing)?;
         self.add_unmatched(unmatched)?;
 
         // A postponed file may yet turn out to continue a gone one.
@@ -180,6 +180,7 @@ impl<'a> Reconciler<'a> {
             return Ok(());
         }
         self.ensure_gone_files_were_read()?;
+        self.index.confirm_deletions(self.now);
 
         // An empty directory may be an unmounted mount point.
         if !self.listing.files.is_empty() {
@@ -192,7 +193,8 @@ impl<'a> Reconciler<'a> {
     fn add_unmatched(&mut self, unmatched: Vec<Candidate<'_>>) -> Result<(), SourceError> {
         let mut former_names = BTreeMap::new();
         if !unmatched.is_empty() {
-            for (key, _) in self.index.gone() {
+            let reuses_names = self.dir.similar_files == SimilarFiles::New;
+            for (key, _) in self.index.gone().filter(|(_, entry)| !reuses_names || !is_deleted(**entry)) {
                 former_names.insert(classify(former_name(key)).uncompressed.to_owned(), key.clone());
             }
         }
@@ -358,8 +360,12 @@ impl<'a> Reconciler<'a> {
                     let detail = format!("it was removed and is back with another size; {RENAME_HINT}");
                     return Err(SourceError::Changed { file: name.to_owned(), detail });
                 }
-                entry = self.add_fingerprints(name, stamp, former_name(key), old)?;
-                self.index.remove(key);
+
+                let resemblance = Resemblance { name, stamp, former: former_name(key), old };
+                if resemblance.is_same_file(self.dir, self.listing)? {
+                    entry = self.add_fingerprints(name, stamp, former_name(key), old)?;
+                    self.index.remove(key);
+                }
             }
             Some((key, old)) if has_same_head(old) => {
                 let file = name.to_owned();
@@ -373,6 +379,9 @@ impl<'a> Reconciler<'a> {
             }
             Some(_) if candidate.head.is_some() => {
                 self.index.add_event(format!("{name} was replaced, and is read as a new file"));
+            }
+            None if !candidate.matches.is_empty() => {
+                self.index.add_event(format!("{name} begins like a deleted file, and is read as a new one"));
             }
             _ => {}
         }

@@ -30,6 +30,19 @@ const DELIMITED_KEYS: [&str; 9] = [
     "repeated_headers",
 ];
 
+/// What a file is that begins with the records of a deleted one, if nothing else shows that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SimilarFiles {
+    /// The job stops if both are plausible.
+    #[default]
+    Fail,
+    /// It is new input.
+    New,
+    /// It is the deleted file, whose records are not read again.
+    Continue,
+}
+
 /// A directory of input files.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
@@ -43,6 +56,7 @@ pub struct Directory {
     /// File name patterns. If there are any, only matching files are read.
     pub include: Vec<String>,
     pub dialect: Dialect,
+    pub similar_files: SimilarFiles,
     pub pattern: Option<LinePattern>,
     /// Set if `path` is in S3.
     pub bucket: Option<BucketAccess>,
@@ -176,6 +190,11 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         recursive: section.boolean("recursive", false),
         include: section.texts("include", MAX_INCLUDE_PATTERNS).unwrap_or_default(),
         dialect: read_dialect(section),
+        similar_files: section.choice(
+            "similar_files",
+            &[("fail", SimilarFiles::Fail), ("new", SimilarFiles::New), ("continue", SimilarFiles::Continue)],
+            Some(SimilarFiles::Fail),
+        ),
         pattern,
         bucket,
         ignore_table_log: section.boolean("ignore_table_log", false),

@@ -17,6 +17,58 @@ fn after_reading() -> Watched {
     dir
 }
 
+/// Lets the job see that `a.csv` stays away.
+fn confirm_deletion(dir: &mut Watched) {
+    dir.drain(9);
+    dir.elapsed += Duration::from_secs(60);
+    dir.drain(9);
+}
+
+#[test]
+fn a_new_file_that_begins_like_a_deleted_one_is_read_whole() {
+    for (text, records) in [(TWO, &["1", "2"][..]), ("x\n1\n2\n3\n", &["1", "2", "3"])] {
+        let mut dir = after_reading();
+        dir.rename("a.csv", ".away");
+        dir.drain(9);
+        dir.restart();
+        confirm_deletion(&mut dir);
+
+        dir.write("b.csv", text);
+        assert_eq!(dir.drain(9), records);
+        dir.rename(".away", "c.csv");
+        assert_eq!(dir.drain(9), NONE, "the old file is still known by its inode");
+    }
+}
+
+#[test]
+fn the_job_file_decides_whether_a_doubtful_file_is_new() {
+    let choices = [("similar_files = 'new'", &["1", "2", "3"][..]), ("similar_files = 'continue'", &["3"])];
+    for (keys, records) in choices {
+        for name in ["a.csv", "b.csv"] {
+            let mut dir = after_reading();
+            dir.rename("a.csv", ".away");
+            if name == "a.csv" {
+                confirm_deletion(&mut dir);
+            }
+
+            dir.write(name, "x\n1\n2\n3\n");
+            for _restart in 0..2 {
+                assert!(dir.lasting_error().contains(&format!("{name}: it begins like a.csv")));
+            }
+            dir.keys = keys;
+            assert_eq!(dir.drain(9), records, "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_log_that_is_compressed_under_another_name_is_continued() {
+    let mut dir = after_reading();
+    dir.write("a-monday.csv.gz", "x\n1\n2\n3\n");
+    dir.remove("a.csv");
+    assert_eq!(dir.drain(9), ["3"]);
+}
+
 #[test]
 fn a_replaced_file_is_read_whole() {
     for (text, records) in
@@ -119,6 +171,8 @@ fn a_lasting_ambiguity_stops_the_job() {
         assert!(dir.lasting_error().contains(&format!("{name} has the same first record")));
     }
     let mut dir = after_reading();
+    dir.keys = "similar_files = 'continue'";
+    dir.restart();
     dir.write("b.csv", TWO);
     dir.write("c.csv", TWO);
     dir.remove("a.csv");
