@@ -12,6 +12,7 @@ use super::invalid_data;
 use super::nested::{Node, Shape};
 use super::render::write_string;
 use super::schema::{Annotation, Calendars, natural_type};
+use crate::connectors::source::format::JsonDecoder;
 use crate::language::job::Rules;
 use crate::language::value::Type;
 
@@ -83,7 +84,7 @@ impl<'a> Fields<'a> {
         }
 
         match found[..] {
-            [] => Err(self.describe_missing(name)),
+            [] => self.find_map_value(name, leaves).ok_or_else(|| self.describe_missing(name)),
             [field] => self.assemble(field, leaves).map_err(|reason| {
                 let others =
                     if field.is_struct { ", or declare its other fields by their dotted names" } else { "" };
@@ -93,6 +94,25 @@ impl<'a> Fields<'a> {
                 Err(invalid_data(format!("it has several columns named `{name}`; give them distinct names")))
             }
         }
+    }
+
+    /// Like [`Self::find`], for a name that consists of that of a map, a dot and a key.
+    pub(super) fn find_map_value(&self, name: &str, leaves: &mut Vec<usize>) -> Option<Node> {
+        let (field, key) = name.rmatch_indices('.').find_map(|(at, _)| {
+            let exact = self.fields.iter().find(|field| field.name == name[..at]);
+            let folded = || self.fields.iter().find(|field| field.name.eq_ignore_ascii_case(&name[..at]));
+            Some((exact.or_else(folded)?, &name[at + 1..]))
+        })?;
+
+        let map = self.assemble(field, leaves).ok()?;
+        if !matches!(&map.shape, Shape::Repeated { item, .. } if matches!(item.shape, Shape::Entry { .. })) {
+            return None;
+        }
+        Some(Node {
+            present_level: map.present_level,
+            cursors: map.cursors.clone(),
+            shape: Shape::MapValue { map: Box::new(map), finder: Box::new(JsonDecoder::new([key])) },
+        })
     }
 
     fn describe_missing(&self, name: &str) -> io::Error {

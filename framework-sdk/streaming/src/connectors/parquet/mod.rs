@@ -36,7 +36,9 @@ mod writer;
 use std::io;
 
 pub(crate) use digest::DIGEST_BYTES;
-pub(crate) use reader::{DigestStream, RowReader, open_rows, open_rows_under, read_durations, read_schema};
+pub(crate) use reader::{
+    DigestStream, RowReader, list_map_values, open_rows, open_rows_under, read_durations, read_schema,
+};
 pub(crate) use render::HYBRID_CALENDAR_MARK;
 pub(crate) use scalar::{DenseValues, OrdinaryTime, Scalar};
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};

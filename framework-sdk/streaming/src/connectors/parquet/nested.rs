@@ -9,6 +9,7 @@ use super::cursor::{ColumnCursor, Levels};
 use super::render::write_string;
 use super::schema::Annotation;
 use super::{corrupt, invalid_data};
+use crate::connectors::source::format::JsonDecoder;
 
 /// Rendering stops when a list takes its rows beyond this, which is more than a record may have.
 const MAX_RENDERED_BYTES: usize = 4 << 20;
@@ -35,6 +36,11 @@ pub(super) enum Shape {
     Entry {
         key: Box<Node>,
         value: Box<Node>,
+    },
+    /// The value of one key of a map, or null. `finder` has the path within the map as its only column.
+    MapValue {
+        map: Box<Node>,
+        finder: Box<JsonDecoder>,
     },
 }
 
@@ -106,6 +112,17 @@ impl Node {
                 }
                 out.push(b':');
                 value.render(cursors, out)?;
+            }
+            Shape::MapValue { map, finder } => {
+                let start = out.len();
+                map.render(cursors, out)?;
+
+                let object = out.split_off(start);
+                match finder.members(&object) {
+                    Ok(found) => out.extend_from_slice(found[0].unwrap_or("null").as_bytes()),
+                    // The value is not UTF-8, which makes the row a bad record.
+                    Err(_) => out.extend_from_slice(&object),
+                }
             }
         }
         Ok(())

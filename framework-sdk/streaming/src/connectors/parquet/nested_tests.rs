@@ -57,6 +57,17 @@ const MAP_LEAVES: [Leaf<'_, i32>; 2] =
     [(&[1, 2, 3], &[2, 2, 2, 1, 0], &[0, 1, 1, 0, 0]), (&[7, 8], &[4, 4, 2, 3, 1, 0], &[0, 2, 1, 1, 0, 0])];
 
 #[test]
+fn a_dotted_name_reaches_a_key_of_a_map() {
+    let bytes = write::<Int32Type>(MAP_OF_LISTS, &MAP_LEAVES, WriterProperties::default());
+    let rows = read(&store(&bytes), &["a.1", "a.9"]).unwrap();
+    let absent = r#"{"a.1":null,"a.9":null}"#;
+    assert_eq!(rows.lines().collect::<Vec<_>>(), [r#"{"a.1":[7,8],"a.9":null}"#, absent, absent]);
+
+    let list = write::<Int32Type>(LIST, &[(&[1], &[3], &[0])], WriterProperties::default());
+    assert!(read(&store(&list), &["a.1"]).unwrap_err().to_string().contains("no column `a.1`"));
+}
+
+#[test]
 fn null_and_empty_lists_and_maps_stay_distinct() {
     assert_eq!(
         render(LIST, &[(&[7, 8], &[3, 2, 3, 1, 0, 2], &[0, 1, 1, 0, 0, 0])]),

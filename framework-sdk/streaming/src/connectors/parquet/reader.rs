@@ -90,6 +90,21 @@ pub(crate) fn read_schema(file: &mut InputFile) -> io::Result<Vec<(String, Optio
     Ok(Fields::new(metadata.file_metadata(), Rules::default()).describe())
 }
 
+/// Returns the names of those `columns` that are keys of a map in the file.
+///
+/// # Errors
+/// As for [`open_rows`].
+pub(crate) fn list_map_values(file: &mut InputFile, columns: &[Column]) -> io::Result<Vec<String>> {
+    let mut names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
+    names.retain(|name| name.contains('.'));
+    if !names.is_empty() {
+        let metadata = read_footer(file)?;
+        let fields = Fields::new(metadata.file_metadata(), Rules::default());
+        names.retain(|name| fields.find_map_value(name, &mut Vec::new()).is_some());
+    }
+    Ok(names)
+}
+
 /// Returns the name and unit of each column that Arrow wrote as a duration. To Parquet, it is a plain integer.
 ///
 /// # Errors

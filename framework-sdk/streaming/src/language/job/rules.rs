@@ -35,6 +35,7 @@ pub(crate) enum Correction {
     QuotedText,
     PostgresDates,
     JobZone,
+    ParquetMapValues,
 }
 
 struct CorrectionRow {
@@ -106,6 +107,16 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V4,
         summary: "expressions use the time zone of the windows or the source instead of UTC",
         affects: |job| job.source.notation.window_zone.is_some(),
+    },
+    CorrectionRow {
+        correction: Correction::ParquetMapValues,
+        since: Rules::V4,
+        summary: "an optional column `a.b` reads the key `b` of a Parquet map `a`, instead of null",
+        affects: |job| {
+            let Input::Files(dir) = &job.source.input else { return false };
+            dir.format.is_none_or(|format| format == FileFormat::Parquet)
+                && job.source.optional_columns.iter().any(|name| name.contains('.'))
+        },
     },
 ];
 

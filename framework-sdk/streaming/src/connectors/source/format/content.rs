@@ -14,9 +14,9 @@ use super::drift::is_within;
 use super::error::FormatError;
 use super::gzip::GzipReader;
 use super::name::partition_values;
-use crate::connectors::parquet::{DigestStream, RowReader, open_rows_under, read_schema};
+use crate::connectors::parquet::{DigestStream, RowReader, list_map_values, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
-use crate::language::job::{Compression, Directory, FileFormat, Input, Rules, Source};
+use crate::language::job::{Compression, Correction, Directory, FileFormat, Input, Rules, Source};
 use crate::language::value::Column;
 use crate::storage::InputFile;
 
@@ -177,14 +177,22 @@ pub(crate) fn open_parquet(
         source.is_some_and(|source| source.optional_columns.contains(&column.name))
             || partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name))
     };
+
+    let rules = source.map(|source| source.notation.rules).unwrap_or_default();
     if columns.iter().any(may_be_absent) {
         let stored = read_schema(&mut file)?;
+        let map_values = if rules.applies(Correction::ParquetMapValues) {
+            list_map_values(&mut file, &columns)?
+        } else {
+            Vec::new()
+        };
         columns.retain(|column| {
-            !may_be_absent(column) || stored.iter().any(|(name, _)| is_within(name, &column.name))
+            !may_be_absent(column)
+                || map_values.contains(&column.name)
+                || stored.iter().any(|(name, _)| is_within(name, &column.name))
         });
     }
 
-    let rules = source.map(|source| source.notation.rules).unwrap_or_default();
     open_rows_under(file, &columns, rules)
 }
 

@@ -211,7 +211,7 @@ impl<'a> DriftDetector<'a> {
         }
 
         for name in names {
-            if !self.declared.iter().any(|column| is_within(&name, column)) {
+            if !self.declared.iter().any(|column| is_within(&name, column) || is_within(column, &name)) {
                 self.add(DriftKind::UndeclaredColumn, &name);
             }
         }
