@@ -141,6 +141,9 @@ pub struct StreamStatus {
     /// Number of entries in the source directory that are not read. Only for file sources.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skipped_files: Option<u64>,
+    /// Number of times that a lookup table had no row for a record. Only for jobs with a join.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unmatched_records: Option<u64>,
     /// The delivery guarantee, as text.
     pub guarantee: Option<String>,
     /// Unique ID of the source. Only Kafka topics have one.

@@ -1,19 +1,27 @@
 //! An executor's in-memory copy of a lookup table, reloaded when its file changes. The file is read like a source's.
 //!
 //! A slot sees one version of the table from start to end, and each record counts once, whichever attempt is committed.
+//!
+//! A version that has every key of the loaded one is used at once. Any other must be complete. A slot waits briefly for
+//! that, and then continues with the loaded version, or stalls if there is none.
 
-use std::collections::HashMap;
+mod completeness;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tepui_std_ext::sync::lock;
-use tokio::time::Instant;
 
+use self::completeness::{FileEvidence, Incomplete, is_open_for_writing};
 use crate::connectors::source::files::find_lake_table;
 use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
@@ -21,6 +29,7 @@ use crate::connectors::source::{ScanLimits, SourceError};
 use crate::language::job::{Directory, Executors, Job, Join, LookupTable, Source};
 use crate::language::value::{Column, CutColumns, Type, Value};
 use crate::operators::{LookupRows, Pipeline};
+use crate::storage::register::{TableSummary, TableUsage};
 
 /// A table's content may be at most the executor's memory divided by this. Loaded, it takes several times its size.
 const MEMORY_DIVISOR: u64 = 8;
@@ -28,26 +37,63 @@ const MEMORY_DIVISOR: u64 = 8;
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a loaded file is checked for having become part of a lake table.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// An old table stays in memory while the next is loaded only if it is at most the size limit divided by this.
+const RETAINED_DIVISOR: u64 = 4;
+/// How long slots wait for a change to end, so that the records that follow a short one see its result.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const READ_LIMITS: ScanLimits = ScanLimits { records: u64::MAX, bytes: 256 << 10 };
 
 /// The tables that this process has loaded, by definition and file version. Slots and receivers share them.
 static LOADED: Mutex<Vec<(String, Weak<TableRows>)>> = Mutex::new(Vec::new());
 
 /// An error loading a lookup table.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct LookupError {
-    pub(crate) message: String,
-    /// The file may become readable again shortly.
-    pub(crate) transient: bool,
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LookupError {
+    #[error("{0}")]
+    Invalid(String),
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The file is being written or replaced.
+    #[error("{0}")]
+    Pending(String),
 }
 
-/// Identifies a version of a file: modification time, length and inode.
-type FileVersion = (Option<SystemTime>, u64, u64);
+/// Identifies a version of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileVersion {
+    modified: Option<SystemTime>,
+    length: u64,
+    inode: u64,
+}
+
+impl FileVersion {
+    fn read(path: &Path) -> std::io::Result<Self> {
+        let metadata = fs::metadata(path)?;
+        Ok(Self { modified: metadata.modified().ok(), length: metadata.len(), inode: metadata.ino() })
+    }
+}
 
 #[derive(Default)]
 struct TableRows {
     by_key: HashMap<Value, Vec<Value>>,
     cut_columns: CutColumns,
+    summary: TableSummary,
+    /// The size of the uncompressed records.
+    bytes: u64,
+}
+
+/// A version of the file that is not in use yet.
+struct PendingVersion {
+    version: FileVersion,
+    /// When the file first differed from the loaded table.
+    outdated_at: Instant,
+    seen_at: Instant,
+    /// How long it had been unchanged by then.
+    age: Duration,
+    /// `None` until it has been read.
+    content: Option<Result<Arc<TableRows>, LookupError>>,
 }
 
 /// The rows of one table, by key.
@@ -55,26 +101,59 @@ pub(crate) struct Lookup {
     table: Box<LookupTable>,
     max_bytes: u64,
     key_type: Type,
-    version: Option<FileVersion>,
+    is_finite: bool,
+    rows: Arc<TableRows>,
+    /// The version of `rows`, and when it was loaded. `None` if there are no rows to use.
+    loaded: Option<(FileVersion, Instant)>,
+    pending: Option<Box<PendingVersion>>,
+    /// The version that the job has used last, in this process or another.
+    previous: Option<TableSummary>,
+    polled_at: Option<Instant>,
     missing_since: Option<Instant>,
     table_checked_at: Option<Instant>,
-    rows: Arc<TableRows>,
+    /// The counts since the last refresh.
+    lookups: AtomicU64,
+    unmatched: AtomicU64,
 }
 
 /// Loads the table of a join, to report its errors before the job runs.
 pub(crate) fn check_table(join: &Join, executors: &Executors) -> Result<(), LookupError> {
-    Lookup::new(join, executors).refresh()
+    let mut lookup = Lookup::new(join, executors);
+    lookup.table.settle_time = Duration::ZERO;
+    lookup.refresh()
 }
 
 impl Pipeline<Lookup> {
     /// Compiles the operators of a job. Their tables are empty until [`Self::refresh`].
     pub(crate) fn new(job: &Job) -> Self {
-        Self::compile(job, |join| Lookup::new(join, &job.executors))
+        Self::compile(job, |join| Lookup {
+            is_finite: job.source.finite,
+            ..Lookup::new(join, &job.executors)
+        })
     }
 
-    /// Reloads the lookup tables that have changed. Called before each slot.
-    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
-        self.tables_mut().try_for_each(Lookup::refresh)
+    /// Reloads the lookup tables that have changed, given those that the job has `used` last. Called before each slot.
+    pub(crate) fn refresh(&mut self, used: &BTreeMap<String, TableSummary>) -> Result<(), LookupError> {
+        self.tables_mut().try_for_each(|lookup| {
+            lookup.previous = used.get(&lookup.table.name).copied().or(lookup.previous);
+            lookup.refresh()
+        })
+    }
+
+    /// Returns how each join has used its table since the last refresh.
+    pub(crate) fn list_table_usage(&mut self) -> Vec<(String, TableUsage)> {
+        let elapsed_ms = |since: Instant| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let usages = self.tables_mut().map(|lookup| {
+            let usage = TableUsage {
+                summary: lookup.rows.summary,
+                lookups: *lookup.lookups.get_mut(),
+                unmatched: *lookup.unmatched.get_mut(),
+                held_ms: lookup.loaded.map_or(0, |(_, at)| elapsed_ms(at)),
+                outdated_ms: lookup.pending.as_ref().map(|pending| elapsed_ms(pending.outdated_at)),
+            };
+            (lookup.table.name.clone(), usage)
+        });
+        usages.collect()
     }
 
     /// Adds the columns of the lookup tables whose times have lost digits.
@@ -85,8 +164,19 @@ impl Pipeline<Lookup> {
 
 impl LookupRows for Lookup {
     fn get(&self, key: &Value) -> Option<&[Value]> {
-        self.rows.by_key.get(&*key.to_match_key()).map(Vec::as_slice)
+        let found = self.rows.by_key.get(&*key.to_match_key());
+        increment(&self.lookups);
+        if found.is_none() {
+            increment(&self.unmatched);
+        }
+        found.map(Vec::as_slice)
     }
+}
+
+/// Only one thread runs a slot, so this needs no locked instruction.
+#[inline]
+fn increment(counter: &AtomicU64) {
+    counter.store(counter.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
 }
 
 impl Lookup {
@@ -95,45 +185,152 @@ impl Lookup {
             table: Box::new(join.table.clone()),
             max_bytes: (executors.mem_mib << 20) / MEMORY_DIVISOR,
             key_type: join.on.kind,
-            version: None,
+            is_finite: false,
+            loaded: None,
+            pending: None,
+            previous: None,
+            polled_at: None,
+            lookups: AtomicU64::new(0),
+            unmatched: AtomicU64::new(0),
             missing_since: None,
             table_checked_at: None,
             rows: Arc::default(),
         }
     }
 
-    /// Reloads the file if it has changed since the last load.
+    /// Reloads the file if it has changed since the last load, and is complete.
     fn refresh(&mut self) -> Result<(), LookupError> {
-        let metadata = fs::metadata(&self.table.path).map_err(|source| {
+        *self.lookups.get_mut() = 0;
+        *self.unmatched.get_mut() = 0;
+
+        while let Some(reason) = self.poll(Instant::now())? {
+            if self.pending.as_ref().is_some_and(|pending| pending.outdated_at.elapsed() < CHANGE_TIMEOUT) {
+                std::thread::sleep(POLL_INTERVAL);
+            } else if self.loaded.is_some() {
+                break;
+            } else {
+                return Err(LookupError::Pending(format!(
+                    "{} may be incomplete: {reason}; finish writing it, or set `tables.{}.settle_time = \"0s\"` to use \
+                     it as it is",
+                    self.table.path.display(),
+                    self.table.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Examines the file once. Returns the reason if it has a version that cannot be used yet.
+    fn poll(&mut self, now: Instant) -> Result<Option<Incomplete>, LookupError> {
+        let version = self.find_version(now)?;
+        let polled_at = self.polled_at.replace(now);
+        let earlier = self.pending.take();
+        if self.has_loaded(version) {
+            return Ok(None);
+        }
+
+        let mut pending = match earlier {
+            Some(pending) if pending.version == version => pending,
+            earlier => {
+                // The file's time may be from another host's clock, but the change followed the last poll.
+                let mut age = version.modified.and_then(|at| at.elapsed().ok()).unwrap_or_default();
+                age = polled_at.map_or(age, |at| age.min(now - at));
+
+                // A file that is renamed into place again and again would never settle.
+                let outdated_at = earlier.as_ref().map_or(now, |pending| pending.outdated_at);
+                if earlier.is_some_and(|pending| pending.version.inode != version.inode) {
+                    age = age.max(self.table.settle_time.min(now - outdated_at));
+                }
+                Box::new(PendingVersion { version, outdated_at, seen_at: now, age, content: None })
+            }
+        };
+
+        match self.read_if_complete(&mut pending, now) {
+            Ok(Err(error)) => {
+                // The next attempt reads the file again, without waiting again.
+                pending.content = None;
+                self.pending = Some(pending);
+                Err(error)
+            }
+            Ok(Ok(rows)) => {
+                self.rows = rows;
+                self.loaded = Some((version, now));
+                self.previous = Some(self.rows.summary);
+                Ok(None)
+            }
+            Err(reason) => {
+                self.pending = Some(pending);
+                Ok(Some(reason))
+            }
+        }
+    }
+
+    fn has_loaded(&self, version: FileVersion) -> bool {
+        self.loaded.is_some_and(|(loaded, _)| loaded == version)
+    }
+
+    fn find_version(&mut self, now: Instant) -> Result<FileVersion, LookupError> {
+        let version = FileVersion::read(&self.table.path).map_err(|source| {
             let error = self.explain(SourceError::Io { file: String::new(), source });
-            let missing_for = self.missing_since.get_or_insert_with(Instant::now).elapsed();
-            let may_return = self.version.is_some() && missing_for < REPLACE_TIMEOUT;
-            LookupError { transient: error.transient || may_return, ..error }
+            let missing_for = now - *self.missing_since.get_or_insert(now);
+            let may_return = self.polled_at.is_some() && missing_for < REPLACE_TIMEOUT;
+            if may_return { LookupError::Pending(error.to_string()) } else { error }
         })?;
         self.missing_since = None;
 
-        let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
-        if self.version != Some(version)
-            || self.table_checked_at.is_none_or(|at| at.elapsed() >= TABLE_CHECK_INTERVAL)
+        if !self.has_loaded(version)
+            || self.table_checked_at.is_none_or(|at| now - at >= TABLE_CHECK_INTERVAL)
         {
             if let Some(table) = find_lake_table(&self.table.path) {
                 return Err(self.invalid(table.explain(&self.table.path)));
             }
-            self.table_checked_at = Some(Instant::now());
+            self.table_checked_at = Some(now);
+        }
+        Ok(version)
+    }
+
+    /// Returns the final result of reading a version, or why there is none yet.
+    fn read_if_complete(
+        &mut self,
+        pending: &mut PendingVersion,
+        now: Instant,
+    ) -> Result<Result<Arc<TableRows>, LookupError>, Incomplete> {
+        let version = pending.version;
+        let evidence = FileEvidence {
+            settle_time: self.table.settle_time,
+            unchanged_for: pending.age + (now - pending.seen_at),
+            is_replaced: self.loaded.is_some_and(|(loaded, _)| loaded.inode != version.inode),
+            previous: self.previous,
+            is_finite: self.is_finite,
+        };
+
+        let can_hold_both = self.rows.bytes <= self.max_bytes / RETAINED_DIVISOR;
+        if can_hold_both
+            && self.loaded.is_some_and(|(loaded, _)| evidence.is_replaced || version.length >= loaded.length)
+            && let Ok(rows) = pending.content.get_or_insert_with(|| self.share_or_load(version))
+            && !rows.summary.is_unterminated
+            && self.rows.by_key.keys().all(|key| rows.by_key.contains_key(key))
+        {
+            return Ok(Ok(Arc::clone(rows)));
         }
 
-        if self.version != Some(version) {
-            // Free the old rows before loading the new ones.
+        evidence.check_writer(version.length, || is_open_for_writing(&self.table.path))?;
+        if !can_hold_both {
             self.rows = Arc::default();
-            self.version = None;
-            self.check_size(metadata.len())?;
-            self.rows = self.share_or_load(version)?;
+            self.loaded = None;
         }
-        self.version = Some(version);
-        Ok(())
+
+        let content = pending.content.get_or_insert_with(|| self.share_or_load(version));
+        if !evidence.settle_time.is_zero() && FileVersion::read(&self.table.path).ok() != Some(version) {
+            return Err(Incomplete::Changing);
+        }
+        evidence.check_content(content.as_ref().ok().map(|rows| rows.summary))?;
+        Ok(content.clone())
     }
 
     fn share_or_load(&self, version: FileVersion) -> Result<Arc<TableRows>, LookupError> {
+        self.check_size(version.length)?;
+
         let identity = format!("{:?}", (&self.table, self.key_type, version));
         let mut loaded = lock(&LOADED);
         loaded.retain(|(_, rows)| rows.strong_count() > 0);
@@ -172,8 +369,15 @@ impl Lookup {
         };
         let mut rows = TableRows::default();
         let mut absent = None;
+        let mut crc = crc32fast::Hasher::new();
         while let Some(range) = file.read_next(READ_LIMITS).map_err(|error| self.explain(error))? {
             self.check_size(range.start + range.data.len() as u64)?;
+            crc.update(&range.data);
+            rows.bytes += range.data.len() as u64;
+            if let Some(last) = range.data.last() {
+                rows.summary.is_unterminated = !matches!(last, b'\n' | b'\r');
+            }
+
             let mut decoder = RecordDecoder::new(&source, &name, &range).with_total_check(false);
             for record in decoder.by_ref() {
                 let mut values = match record.decoded {
@@ -195,6 +399,8 @@ impl Lookup {
             decoder.merge_absent(&mut absent);
         }
 
+        rows.summary.rows = rows.by_key.len() as u64;
+        rows.summary.crc = crc.finalize();
         match absent.into_iter().flatten().find(|column| !source.optional_columns.contains(column)) {
             Some(column) if column == table.key => {
                 Err(self.invalid(format!("no record has a member `{column}`")))
@@ -216,16 +422,13 @@ impl Lookup {
         let message = format!(
             "{path}: the table has at least {size} bytes, but the limit is {limit}; raise `executors.mem`"
         );
-        Err(LookupError { message, transient: false })
+        Err(LookupError::Invalid(message))
     }
 
     fn invalid(&self, detail: impl Display) -> LookupError {
         let path = self.table.path.display();
         let name = &self.table.name;
-        LookupError {
-            message: format!("{path}: {detail} (correct the file or [tables.{name}])"),
-            transient: false,
-        }
+        LookupError::Invalid(format!("{path}: {detail} (correct the file or [tables.{name}])"))
     }
 
     fn explain(&self, error: SourceError) -> LookupError {
@@ -242,38 +445,9 @@ impl Lookup {
             | ErrorKind::NotADirectory => {
                 let remedy =
                     format!("make the file readable on every agent, or correct `tables.{name}.path`");
-                LookupError {
-                    message: format!("failed to read {path}: {source}; {remedy}"),
-                    transient: false,
-                }
+                LookupError::Invalid(format!("failed to read {path}: {source}; {remedy}"))
             }
-            _ => LookupError { message: format!("failed to read {path}: {source}"), transient: true },
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::language::job::Operator;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_loaded_table_is_shared_and_may_be_missing_for_a_while() {
-        let dir = tempfile::tempdir().unwrap();
-        let text = "name = 'a'\noperators = [{ join = 't' }]\n[source]\nkind = 'generator'\n\
-                    [tables.t]\npath = 't.csv'\nkey = 'key'\nnull_values = ['NA']\ncolumns = [{ name = 'x' }]\n\
-                    [sink]\nkind = 'files'\npath = 'out'\n[checkpoint]\npath = 'state'\n";
-        let job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
-        let Operator::Join(join) = &job.operators[0] else { panic!("expected a join") };
-        fs::write(&join.table.path, "key,x\n1,NA\n").unwrap();
-        let (mut lookup, mut other) = (Lookup::new(join, &job.executors), Lookup::new(join, &job.executors));
-        assert_eq!((lookup.refresh(), other.refresh()), (Ok(()), Ok(())));
-        assert!(Arc::ptr_eq(&lookup.rows, &other.rows));
-        assert_eq!(lookup.get(&Value::Int(1)).unwrap(), [Value::Null]);
-        fs::remove_file(&join.table.path).unwrap();
-        for is_transient in [true, true, false] {
-            assert_eq!(lookup.refresh().unwrap_err().transient, is_transient);
-            tokio::time::advance(REPLACE_TIMEOUT / 2).await;
+            _ => LookupError::Unreadable(format!("failed to read {path}: {source}")),
         }
     }
 }

@@ -15,7 +15,7 @@ pub(crate) use self::rows::{Duplicates, RowReader, pack_row};
 pub(crate) use self::seen::{NumberedKey, SeenKey, SeenKeys};
 use super::groups::encoding::{write_signed, write_unsigned, write_value};
 use super::pipeline::locate_precisely;
-use crate::language::job::Job;
+use crate::language::job::{Job, NullKeys};
 use crate::language::value::Value;
 
 /// The compiled deduplication of a job.
@@ -26,6 +26,7 @@ pub(crate) struct Deduplicator {
     pub(crate) width: usize,
     within_ms: Option<i64>,
     has_event_time: bool,
+    nulls: NullKeys,
 }
 
 impl Deduplicator {
@@ -39,12 +40,26 @@ impl Deduplicator {
             keys,
             width: columns.len(),
             within_ms: spec.within_ms,
+            nulls: spec.nulls,
             has_event_time: job.source.event_time.is_some(),
         })
     }
 
     pub(super) fn new_table(&self) -> SeenKeys {
         SeenKeys::new(self.within_ms)
+    }
+
+    /// Returns whether a row has a null in its key, unless whole rows are compared.
+    #[inline]
+    pub(crate) fn lacks_key(&self, row: &[Value]) -> bool {
+        (self.nulls == NullKeys::Distinct || self.keys.len() < self.width)
+            && self.keys.iter().any(|index| row[*index].is_null())
+    }
+
+    /// Returns whether `key` can match another one. If not, it is neither looked up nor stored.
+    #[inline]
+    pub(crate) fn can_match(&self, key: SeenKey<'_>) -> bool {
+        self.nulls == NullKeys::Equal || !key.has_null()
     }
 
     /// Appends the [`SeenKey`] of a row.
@@ -93,8 +108,13 @@ mod tests {
 
     #[test]
     fn a_key_is_encoded_as_releases_stored_it() {
-        let deduplicator =
-            Deduplicator { keys: vec![2, 0], width: 3, within_ms: None, has_event_time: false };
+        let deduplicator = Deduplicator {
+            keys: vec![2, 0],
+            width: 3,
+            within_ms: None,
+            has_event_time: false,
+            nulls: NullKeys::Equal,
+        };
         let day = Value::Interval(Interval::new(0, 1, 0));
         for length in [0, 100, 116, 117, 118, 119, 120, 20_000] {
             let text = Value::Text("x".repeat(length));

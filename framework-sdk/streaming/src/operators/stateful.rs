@@ -3,7 +3,7 @@
 //! The clock is event time if the source has one. Otherwise it is the batch time, which is then committed as the
 //! watermark, so that it never runs backward and a new driver knows which state has expired.
 
-use super::{Aggregator, Deduplicator, GroupTable};
+use super::{Aggregator, Deduplicator, GroupTable, SeenKey};
 use crate::language::job::Job;
 use crate::language::value::Value;
 
@@ -78,6 +78,12 @@ impl StatefulOperators {
         if let Some(deduplicator) = &self.deduplicator {
             deduplicator.write_key(row, time_ms, out);
         }
+    }
+
+    /// See [`Deduplicator::can_match`].
+    #[inline]
+    pub(crate) fn can_match(&self, key: SeenKey<'_>) -> bool {
+        self.deduplicator.as_ref().is_none_or(|deduplicator| deduplicator.can_match(key))
     }
 
     /// Returns whether a record is late for either operator.

@@ -28,7 +28,7 @@ const MAX_REASON_CHARS: usize = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StallReason {
     Source,
-    /// The source's schema registry.
+    /// The source's schema registry, or a lookup table that is being written.
     Registry,
     Executors,
     Receivers,
@@ -51,7 +51,7 @@ impl StallReason {
     fn name(self) -> &'static str {
         match self {
             Self::Source => "its source",
-            Self::Registry => "its schema registry",
+            Self::Registry => "a schema or a lookup table",
             Self::Executors => "its executors",
             Self::Receivers => "its receivers",
             Self::Checkpoint => "its state",

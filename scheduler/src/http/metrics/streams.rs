@@ -72,6 +72,9 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     family("bad_records_total", "records rejected as invalid", &|stream| {
         Some(stream.status.totals.bad_records as f64)
     });
+    family("unmatched_records_total", "records for which a lookup table had no row", &|stream| {
+        Some(stream.status.unmatched_records.unwrap_or(0) as f64)
+    });
     family("output_rows_total", "rows written", &|stream| Some(stream.status.totals.output_rows as f64));
 
     family("batch", "number of the last committed batch", &|stream| {

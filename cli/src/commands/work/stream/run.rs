@@ -61,6 +61,8 @@ struct RunReport<'a> {
     resumed: bool,
     totals: &'a StreamTotals,
     skipped_files: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unmatched_records: Option<u64>,
     notes: &'a [String],
     problems: &'a [StreamProblem],
     columns: Vec<String>,
@@ -142,6 +144,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         resumed,
         totals: &status.totals,
         skipped_files: status.skipped_files.unwrap_or(0),
+        unmatched_records: status.unmatched_records,
         notes: &status.notes,
         problems: &status.problems,
         columns: columns.iter().map(|column| column.name.clone()).collect(),

@@ -34,6 +34,9 @@ pub(crate) struct StreamSummary {
     pub(crate) notes: Vec<String>,
     /// Number of entries in the source directory that are not read.
     pub(crate) skipped_files: Option<u64>,
+    /// Number of times that a lookup table had no row for a record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unmatched_records: Option<u64>,
     /// Throughput over the batches in the register; 0 once the next batch is long overdue.
     pub(crate) records_per_second: Option<f64>,
     pub(crate) processing_ms: Option<u64>,
@@ -155,6 +158,7 @@ impl StreamSummary {
             problems: status.problems.clone(),
             notes: status.notes.clone(),
             skipped_files: status.skipped_files,
+            unmatched_records: status.unmatched_records,
             records_per_second: rate,
             processing_ms: median(|batch| batch.ms),
             commit_ms: median(|batch| batch.commit_ms),

@@ -40,7 +40,7 @@ impl Job {
             let (part, text) = self.describe_operator(index, operator);
             add(part, text);
         }
-        if let Some(Deduplicate { keys, within_ms }) = &self.deduplicate {
+        if let Some(Deduplicate { keys, within_ms, .. }) = &self.deduplicate {
             let within = within_ms.map(|ms| format!(" within {}", format_millis(ms))).unwrap_or_default();
             add("deduplicate", format!("the first record of each {}{within}", keys.join(", ")));
         }

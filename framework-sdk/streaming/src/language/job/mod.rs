@@ -60,6 +60,7 @@ pub(crate) use revisions::Revisions;
 pub(crate) use rules::{Correction, Rules};
 pub use signature::Conflict;
 pub(crate) use signature::Signature;
+pub(crate) use spec::NullKeys;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
 pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment, read_bucket_access};
@@ -88,6 +89,8 @@ pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::{
     KafkaTarget, PostgresTable, Rolling, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
 };
+pub use spec::source::MemberRules;
+pub(crate) use spec::source::MissingMembers;
 pub use spec::source::{DriftCheck, EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;
 pub use spec::split::unnest::Unnest;

@@ -29,6 +29,7 @@ use serde::Serialize;
 
 pub use self::aggregate::{Aggregate, AggregateFunction, AggregateParameters, AggregateValue};
 pub use self::deduplicate::Deduplicate;
+pub(crate) use self::deduplicate::NullKeys;
 pub(crate) use self::selection::order::Order;
 pub use self::window::{CalendarUnit, Window};
 use super::expr::Expr;

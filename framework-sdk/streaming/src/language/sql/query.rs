@@ -289,10 +289,13 @@ impl<'a> Planner<'a> {
                 "an unbounded stream requires a time limit: DISTINCT ON (key, within(INTERVAL '1 hour'))";
             return Err(unsupported("DISTINCT", reason));
         }
+
+        // A statement that a database accepts gives the database's result.
+        let are_nulls_equal = keys.is_empty() || within.is_none();
         if keys.is_empty() {
             keys = items.iter().map(|item| item.name.clone()).collect();
         }
-        Ok(Some(Deduplication { keys, within }))
+        Ok(Some(Deduplication { keys, within, are_nulls_equal }))
     }
 }
 

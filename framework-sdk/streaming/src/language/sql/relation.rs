@@ -76,6 +76,7 @@ pub(super) struct Item {
 pub(super) struct Deduplication {
     pub(super) keys: Vec<String>,
     pub(super) within: Option<Interval>,
+    pub(super) are_nulls_equal: bool,
 }
 
 /// A column of a `project` operator.
@@ -107,9 +108,12 @@ impl Relation {
         }
 
         let mut job = build_table([("operators", self.operators.into())]);
-        if let Some(Deduplication { keys, within }) = self.distinct {
+        if let Some(Deduplication { keys, within, are_nulls_equal }) = self.distinct {
             let mut section = build_table([("keys", keys.into())]);
             section.extend(within.map(|within| ("within".to_owned(), within.to_string().into())));
+            if are_nulls_equal {
+                section.insert("nulls".to_owned(), "equal".into());
+            }
             job.insert("deduplicate".to_owned(), section.into());
         }
         Ok(job)

@@ -11,7 +11,7 @@ use std::hash::{BuildHasher, Hasher};
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 
-use crate::operators::groups::encoding::Reader;
+use crate::operators::groups::encoding::{PackedValue, Reader};
 
 /// A larger key has a page to itself.
 const PAGE_BYTES: usize = 1 << u16::BITS;
@@ -41,6 +41,18 @@ impl<'a> SeenKey<'a> {
 
         *bytes = reader.0;
         Some(Self { values, time_ms, encoded: reader.since(start) })
+    }
+
+    #[inline]
+    pub(super) fn has_null(self) -> bool {
+        // Most keys have one value, and a null is one byte.
+        if let [1, _, _, ..] = self.values {
+            return false;
+        }
+
+        let mut reader = Reader(self.values);
+        let count = reader.read_unsigned().unwrap_or(0);
+        (0..count).map_while(|_| reader.read_value()).any(|value| matches!(value, PackedValue::Null))
     }
 
     /// Lists consecutive keys, which must be valid.

@@ -181,7 +181,7 @@ impl KeyedState {
         while count < STEP_KEYS && !keys.is_empty() {
             let key = SeenKey::read(keys)?;
             let hash = hash_key(key.values);
-            if is_needed(hash) {
+            if is_needed(hash) && self.operators.can_match(key) {
                 parts[self.shard_of(hash)].push(NumberedKey { key, position: first_position + count });
             }
             count += 1;

@@ -166,6 +166,7 @@ mod tests {
             max_event_ms: Some(100 + i64::from(slot)),
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            absences: Box::default(),
             cut_columns: Default::default(),
             drift: Vec::new(),
             memory_bytes: 0,

@@ -70,6 +70,7 @@ impl SlotRunner {
         self.record_newest_time(range, earlier_max_ms, progress);
         decoder.finish_drift(&mut progress.drift).map_err(source_failure)?;
         decoder.merge_absent(&mut progress.absent_columns);
+        decoder.append_tally(&mut progress.absences.members);
         Ok(found - ignored)
     }
 

@@ -95,6 +95,10 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) {
+        if operators.deduplicator.as_ref().is_some_and(|deduplicator| deduplicator.lacks_key(row)) {
+            progress.absences.keyless_rows += 1;
+        }
+
         progress.candidates.push(time, row);
         let bytes = progress.candidates.bytes() + progress.keys.len();
         let max_bytes = HoldBudget::total_bytes(&self.job);

@@ -1,5 +1,7 @@
 //! Message processing in a slot, for Kafka and receivers, and its dry run, by which a receiver checks a request.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::dead_letters::OriginalRecord;
@@ -110,6 +112,7 @@ impl SlotRunner {
         }
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
+        decoder.append_tally(&mut progress.absences.members);
         if let Some(trees) = trees {
             trees.merge_absent(&mut progress.absent_columns);
             trees.finish(&range.file, &mut progress.drift);
@@ -149,7 +152,9 @@ impl SlotRunner {
         records: impl Iterator<Item = Bytes>,
         now_ms: i64,
     ) -> Result<(), CheckError> {
-        self.pipeline.refresh().map_err(|error| CheckError::Unavailable(error.message))?;
+        self.pipeline
+            .refresh(&BTreeMap::new())
+            .map_err(|error| CheckError::Unavailable(error.to_string()))?;
         self.pipeline.set_batch_time(now_ms);
         let Some(decoder) = self.new_message_decoder() else { return Ok(()) };
 

@@ -17,7 +17,7 @@ use crate::language::job::{Input, Job};
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     Failed(SlotFailure),
-    /// It needs a schema that the registry does not provide at present, for this reason.
+    /// It needs a schema or a lookup table that is not available at present, for this reason.
     Stalled(String),
 }
 
@@ -88,7 +88,7 @@ impl SlotRunner {
             Ok(outcome) => return Ok(outcome),
             Err(failure) => failure,
         };
-        if lock(&self.schemas.missing).is_some() {
+        if std::mem::take(&mut self.awaits_table) || lock(&self.schemas.missing).is_some() {
             return Err(AttemptError::Stalled(failure.message));
         }
 

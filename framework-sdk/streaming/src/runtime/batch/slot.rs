@@ -12,7 +12,7 @@ use super::dead_letters::{DeadLetters, OriginalRecord};
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
-use crate::connectors::lookup::Lookup;
+use crate::connectors::lookup::{Lookup, LookupError};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason, rejects_values};
@@ -22,7 +22,7 @@ use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator};
 use crate::language::value::{CutColumns, Value};
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
-use crate::storage::register::DriftFinding;
+use crate::storage::register::{DriftFinding, SlotAbsences};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
 use crate::storage::{Disk, StorageLocation, names};
@@ -31,6 +31,8 @@ use crate::storage::{Disk, StorageLocation, names};
 pub(crate) struct SlotRunner {
     pub(super) job: Job,
     pub(super) pipeline: Pipeline<Lookup>,
+    /// The last attempt has ended because a lookup table is being written.
+    pub(super) awaits_table: bool,
     /// Whether one record can become several.
     pub(super) fans_out: bool,
     pub(super) stateful: Option<StatefulOperators>,
@@ -60,6 +62,7 @@ pub(super) struct SlotProgress {
     pub(super) max_event_ms: Option<i64>,
     pub(super) newest_ms: BTreeMap<String, i64>,
     pub(super) absent_columns: Option<BTreeSet<String>>,
+    pub(super) absences: SlotAbsences,
     pub(super) drift: Vec<DriftFinding>,
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
@@ -82,6 +85,7 @@ impl SlotRunner {
         Self {
             job: job.clone(),
             pipeline: Pipeline::new(job),
+            awaits_table: false,
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
@@ -117,9 +121,10 @@ impl SlotRunner {
         self.job.revisions.clone_from(&task.revisions);
 
         let mut progress = SlotProgress::default();
-        self.pipeline
-            .refresh()
-            .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
+        self.pipeline.refresh(&task.tables).map_err(|error| {
+            self.awaits_table = matches!(error, LookupError::Pending(_));
+            SlotFailure { transient: !matches!(error, LookupError::Invalid(_)), message: error.to_string() }
+        })?;
         self.pipeline.merge_cut(&mut progress.cut_columns);
         if let Some(ms) = task.batch_time_ms {
             self.pipeline.set_batch_time(ms);
@@ -161,6 +166,7 @@ impl SlotRunner {
             .dead_letters
             .publish(&self.job, task, self.disk)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        progress.absences.tables = self.pipeline.list_table_usage();
         Ok(progress)
     }
 
@@ -202,6 +208,7 @@ impl SlotRunner {
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,
             absent_columns: progress.absent_columns,
+            absences: Box::new(progress.absences),
             drift: progress.drift,
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             is_deduplicated: false,

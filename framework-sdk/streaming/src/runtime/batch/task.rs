@@ -12,7 +12,7 @@ use crate::language::value::CutColumns;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
-use crate::storage::register::{DriftFinding, OutputFile, SlotRanges};
+use crate::storage::register::{DriftFinding, OutputFile, SlotAbsences, SlotRanges, TableSummary};
 
 /// One attempt at one slot of a planned batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +37,9 @@ pub(crate) struct SlotTask {
     /// Names the batch's dead letters, if it was planned before a change of the job.
     #[serde(default, skip_serializing_if = "Revisions::is_empty")]
     pub(crate) revisions: Revisions,
+    /// The version of each lookup table that the job has used last. One that is smaller may be incomplete.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tables: BTreeMap<String, TableSummary>,
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,
@@ -99,6 +102,8 @@ pub(crate) struct SlotResult {
     /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
     #[serde(default)]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
+    #[serde(default)]
+    pub(crate) absences: Box<SlotAbsences>,
     /// Input that the declared columns do not cover, if the job looks for it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) drift: Vec<DriftFinding>,

@@ -89,6 +89,8 @@ impl Deduplication {
             let numbered = SeenKey::list(&decision.keys).enumerate();
             numbered.filter(|(position, _)| !decision.duplicates.contains(*position)).map(|(_, key)| key)
         });
+        let operators = shards.operators().clone();
+        let kept = kept.filter(|key| operators.can_match(*key));
         let name = names::unique(self.batch, self.generation, "keys");
         Ok(shards.store_keys(kept, self.disk, &name)?)
     }

@@ -10,6 +10,7 @@
 //! All its state is in the register or derived from it, and it never publishes output before the register commits it.
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
+mod absences;
 mod change;
 mod cut_digits;
 mod dead_letters;
@@ -493,6 +494,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.cut_columns.extend(results.iter().flat_map(|result| result.cut_columns.clone()));
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
         extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
+        absences::judge(
+            &self.setup.job,
+            plan.batch_time_ms,
+            results,
+            &mut extension,
+            self.stalls.problems(),
+        )?;
 
         // The samples are written only after the commit.
         for result in results {
@@ -551,6 +559,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             rules: self.extension.rules,
             revisions: self.extension.revisions.select(plan.batch),
             moved: BTreeMap::new(),
+            tables: self.extension.absences.list_tables(),
             sends_keys: false,
             max_embedded_bytes: self.find_max_embedded_bytes(plan),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),

@@ -18,13 +18,14 @@ pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 8] = [
+const SPILLABLE: [&str; 9] = [
     "/committed/position",
     "/plan/slots",
     "/plan/after",
     "/files",
     "/planned_files",
     "/absent_columns",
+    "/absences",
     "/signature",
     "/embedded_output",
 ];

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::StreamProblem;
 
-use super::{DriftFinding, EndOffsets, Register, WaitingOutput};
+use super::{Absences, DriftFinding, EndOffsets, Register, WaitingOutput};
 use crate::language::job::{Input, Job, Revisions, Rules, Signature};
 use crate::language::value::CutColumns;
 use crate::storage::FileRef;
@@ -46,6 +46,12 @@ pub(crate) struct RegisterExtension {
     /// The declared columns that no JSON record has had. `None` before the first such record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
+    /// What the input and the lookup tables have lacked.
+    #[serde(skip_serializing_if = "Absences::is_empty")]
+    pub(crate) absences: Absences,
+    /// The sum over the tables in `absences`, for the status.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unmatched_records: Option<u64>,
     /// Input that the declared columns have not covered.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) drift: Vec<DriftFinding>,

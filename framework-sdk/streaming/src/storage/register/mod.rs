@@ -6,6 +6,7 @@
 //!
 //! It holds only data, such as positions, references and names. It never holds code or a framework ID.
 
+mod absences;
 mod codec;
 mod document;
 mod drift;
@@ -19,6 +20,10 @@ mod tests;
 mod waiting_output;
 
 pub use crate::storage::state::{Shard, StateRefs};
+pub(crate) use absences::{
+    Absences, FieldPlaces, MemberGaps, MemberTally, SlotAbsences, TableHistory, TableSummary, TableUsage,
+    WriterFields,
+};
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
 pub(crate) use codec::{decode, encode, list_spilled};
 pub(crate) use document::MAX_STATS;

@@ -70,7 +70,9 @@ pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
     for operator in &job.operators {
         let Operator::Join(join) = operator else { continue };
         match File::open(&join.table.path) {
-            Ok(_) => check_table(join, &job.executors).map_err(|error| SampleError::Table(error.message))?,
+            Ok(_) => {
+                check_table(join, &job.executors).map_err(|error| SampleError::Table(error.to_string()))?
+            }
             Err(error) => {
                 let name = &join.table.name;
                 let path = join.table.path.display();

@@ -26,7 +26,7 @@ pub(super) struct InferredColumn {
     pub(super) name: String,
     pub(super) kind: Type,
     pub(super) time_format: Option<String>,
-    /// Only some files have the column.
+    /// Only some files or JSON records have the column.
     pub(super) is_optional: bool,
     /// A later value of this decimal column may be a version such as `1.10`.
     pub(super) may_be_version: bool,

@@ -138,6 +138,9 @@ pub(super) fn read_sample(
         sample.keys.push("recursive = true".to_owned());
     }
     sample.keys.push(format!("format = \"{format}\""));
+    if format == FileFormat::JsonLines {
+        sample.keys.push(super::template::REQUIRE_MEMBERS.to_owned());
+    }
 
     let (chosen, max_records) = choose_files(&files);
     let limits = SniffOptions { flatten: options.flatten, ..SniffOptions::new(max_records as u64) };
@@ -284,6 +287,9 @@ impl InputSample {
         };
         let named = raw.names.iter().zip(&raw.json_types);
         let mut columns: Vec<_> = named.map(|(name, types)| SampledColumn::new(name, kind(*types))).collect();
+        for (column, types) in columns.iter_mut().zip(&raw.json_types) {
+            column.is_optional = (1..raw.rows.len()).contains(&types.records);
+        }
         self.add_rows(&mut columns, raw.rows);
         columns
     }
@@ -483,6 +489,7 @@ impl InputSample {
                 (old, new) => old.combine(new, format),
             };
             known.files += 1;
+            known.is_optional |= column.is_optional;
             known.values.extend(column.values);
         }
     }

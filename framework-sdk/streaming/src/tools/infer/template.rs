@@ -14,6 +14,8 @@ use crate::language::value::Type;
 /// More would take a wide table beyond the size limit of a job file.
 const MAX_COMMENTED_WARNINGS: usize = 20;
 const MAX_COMMENTED_COLUMNS: usize = 64;
+pub(super) const REQUIRE_MEMBERS: &str =
+    "missing_members = \"bad_record\"  # unless the column is optional; or \"null\"";
 const DETECT_DRIFT: &str = "detect_drift = true  # report columns and values that the sample did not show";
 
 pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: &InferredSchema) -> String {

@@ -7,7 +7,7 @@ use tepui_std_ext::text::format_count;
 
 use super::columns::{InferredColumn, InferredSchema};
 use super::records::{infer_json_records, infer_text_rows};
-use super::template::{render_drift_keys, render_next_steps};
+use super::template::{REQUIRE_MEMBERS, render_drift_keys, render_next_steps};
 use super::{
     InferOptions, InferredJob, InputReport, SampleError, choose_name, escape_controls, quote, resolve_parent,
 };
@@ -232,6 +232,12 @@ impl Draft {
             )));
         }
 
+        if matches!(values.format, Some(MessageFormat::Json | MessageFormat::JsonSchema))
+            && !values.is_debezium
+        {
+            draft.schema.keys.insert(REQUIRE_MEMBERS.to_owned());
+        }
+
         // Keys are optional, and a binary one may only look as if it named a schema.
         let keys = read(MessagePart::Key).unwrap_or_else(|error| {
             draft.schema.warnings.push(format!("the keys are not read: {error}"));
@@ -299,9 +305,10 @@ impl Draft {
                 column.kind = Type::Decimal;
             }
             let format = column.time_format.as_ref().map(|format| format!(", format = {}", quote(format)));
+            let optional = if column.is_optional && !values.is_debezium { ", optional = true" } else { "" };
             let InferredColumn { name, kind, .. } = column;
             self.entries.push(format!(
-                "{{ name = {}, type = \"{kind}\"{} }}",
+                "{{ name = {}, type = \"{kind}\"{}{optional} }}",
                 quote(name),
                 format.unwrap_or_default()
             ));

@@ -37,6 +37,8 @@ impl<X: SlotExecutor> SlotExecutor for DeterminismCheck<X> {
 /// Clears the attempt-specific names in a result. File lengths and checksums remain.
 fn without_names(result: &SlotResult) -> SlotResult {
     let mut result = SlotResult { attempt: String::new(), ..result.clone() };
+    // They have the times of one executor.
+    result.absences.tables.clear();
     if let Some(file) = &mut result.delta {
         file.name.clear();
     }

@@ -12,13 +12,14 @@ use super::drift::DriftDetector;
 use super::error::FormatError;
 use super::json::JsonDecoder;
 use super::layout::{ColumnOrigin, Layout};
+use super::members::MemberCheck;
 use super::tokenizer::{BOM, FieldSpan, QuoteFault, Quoting, skip_line_breaks, strip_bom};
 use super::totals;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::language::job::{FileFormat, Source};
 use crate::language::value::{CutColumns, Type, Value};
-use crate::storage::register::DriftFinding;
+use crate::storage::register::{DriftFinding, MemberTally};
 
 /// Consecutive records, and the layout of their file.
 pub(crate) struct RangeData {
@@ -65,6 +66,7 @@ pub(crate) struct RecordDecoder<'a> {
     /// The file's total rows; searched when a record has the label of one.
     total_rows: OnceCell<totals::TotalRows>,
     json: Option<JsonDecoder>,
+    members: Option<MemberCheck<'a>>,
     groups: Option<CaptureLocations>,
     drift: Option<Box<RefCell<DriftDetector<'a>>>>,
     fields: Vec<FieldSpan>,
@@ -97,7 +99,11 @@ impl<'a> RecordDecoder<'a> {
             is_legacy: false,
             special_lengths,
             total_rows: OnceCell::new(),
-            json: is_json.then(|| JsonDecoder::new(source.columns.iter().map(|column| &*column.name))),
+            json: is_json.then(|| {
+                JsonDecoder::new(source.columns.iter().map(|column| &*column.name))
+                    .with_aliases(&source.members.aliases)
+            }),
+            members: (layout.format == FileFormat::JsonLines).then(|| MemberCheck::new(source)),
             groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
             drift: DriftDetector::new(source, name).map(|drift| Box::new(RefCell::new(drift))),
             fields: Vec::new(),
@@ -134,6 +140,13 @@ impl<'a> RecordDecoder<'a> {
     pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
         if let Some(json) = &self.json {
             json.merge_absent(absent);
+        }
+    }
+
+    /// Appends the JSON records of the range to `tally`.
+    pub(crate) fn append_tally(&self, tally: &mut MemberTally) {
+        if let Some(members) = &self.members {
+            members.append_tally(tally);
         }
     }
 
@@ -198,7 +211,11 @@ impl<'a> RecordDecoder<'a> {
             },
         };
 
-        values.and_then(|values| self.parser.build_row(values)).map_or_else(Decoded::Bad, Decoded::Row)
+        let row = values.and_then(|values| self.parser.build_row(values));
+        if let Some(members) = &self.members {
+            members.end_record(row.is_ok());
+        }
+        row.map_or_else(Decoded::Bad, Decoded::Row)
     }
 
     /// Returns the error for a record that is not UTF-8.
@@ -377,6 +394,8 @@ impl<'a> RecordDecoder<'a> {
             let Some(member) = member else {
                 if matches!(self.layout.origins[index], ColumnOrigin::Partition(_)) {
                     json.mark_present(index);
+                } else if let Some(check) = &self.members {
+                    check.accept_missing(index, record)?;
                 }
                 *value = self.read_partition(index)?;
                 continue;

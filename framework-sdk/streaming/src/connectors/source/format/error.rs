@@ -90,6 +90,11 @@ pub(crate) enum FormatError {
     Subtotals,
     #[error("the line is not one JSON object: {0}")]
     NotJsonLine(String),
+    #[error(
+        "the record has no member `{0}`; if it has another name, add that to the column's `aliases`; if records may \
+         lack it, give the column `optional = true`"
+    )]
+    MissingMember(String),
     #[error("the line does not match `source.pattern`")]
     PatternMismatch,
     #[error(

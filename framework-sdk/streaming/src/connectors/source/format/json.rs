@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
@@ -29,7 +29,10 @@ type Members<'m> = SmallVec<[Option<&'m str>; 6]>;
 
 /// Decodes JSON objects, and tracks which columns none of them had.
 pub(crate) struct JsonDecoder {
+    /// The names of the columns, and then their aliases.
     names: Vec<String>,
+    /// The column of each alias.
+    aliased_columns: Vec<usize>,
     /// The names that contain a dot.
     paths: Vec<String>,
     /// For each name, the index of its first occurrence. A lookup table's key may also be one of its columns.
@@ -56,8 +59,26 @@ impl JsonDecoder {
             has_skipped: Cell::new(false),
             shape: RefCell::default(),
             misses: Cell::new(0),
+            aliased_columns: Vec::new(),
             names,
         }
+    }
+
+    /// Lets each column that an object lacks fall back on its `aliases`.
+    pub(crate) fn with_aliases(self, aliases: &BTreeMap<String, Vec<String>>) -> Self {
+        if aliases.is_empty() {
+            return self;
+        }
+
+        let mut names: Vec<&str> = self.names.iter().map(String::as_str).collect();
+        let mut aliased_columns = Vec::new();
+        for (index, name) in self.names.iter().enumerate() {
+            for alias in aliases.get(name).into_iter().flatten() {
+                names.push(alias);
+                aliased_columns.push(index);
+            }
+        }
+        Self { aliased_columns, seen: self.seen, ..Self::new(names) }
     }
 
     /// Returns the JSON text of each column, or `None` if the object lacks it. The text may have a bare `NaN` or
@@ -212,12 +233,26 @@ impl JsonDecoder {
 
     /// Gives the repeated names their members, and notes the columns that a valid object has.
     #[inline]
-    fn complete(&self, found: &mut [Option<&str>]) {
+    fn complete(&self, found: &mut Members<'_>) {
+        if !self.aliased_columns.is_empty() {
+            self.resolve_aliases(found);
+        }
+
+        let found = found.as_mut_slice();
         self.has_decoded.set(true);
         for (index, (first, seen)) in self.first_indices.iter().zip(&self.seen).enumerate() {
             found[index] = found[*first];
             seen.set(seen.get() || found[index].is_some());
         }
+    }
+
+    #[inline(never)]
+    fn resolve_aliases(&self, found: &mut Members<'_>) {
+        let width = self.seen.len();
+        for (column, alias) in self.aliased_columns.iter().zip(&self.first_indices[width..]) {
+            found[*column] = found[*column].or(found[*alias]);
+        }
+        found.truncate(width);
     }
 
     /// Returns the text of a member, or `None` for `null`. Anything but a string stays JSON, so that numbers are not

@@ -14,6 +14,7 @@
 //! json.rs       JSON objects, also of Kafka and receivers
 //! json_shape.rs reads objects that are spelled like an earlier one
 //! json_syntax.rs skips JSON values
+//! members.rs    JSON members that a record lacks
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
 //! typed.rs      the columns of a Parquet file → rows
@@ -34,6 +35,7 @@ mod json;
 mod json_shape;
 mod json_syntax;
 pub(super) mod layout;
+mod members;
 mod name;
 mod non_finite;
 mod sample;
@@ -50,6 +52,7 @@ pub(crate) use gzip::AccessPoint;
 pub(crate) use header::fold;
 pub(crate) use json::JsonDecoder;
 pub(crate) use layout::Layout;
+pub(crate) use members::MemberCheck;
 pub(crate) use name::{classify, partition_values};
 pub(crate) use non_finite::{mask_non_finite, may_have_non_finite, replace_non_finite, unmask};
 pub use sample::read_file_in_batches;

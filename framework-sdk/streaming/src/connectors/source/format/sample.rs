@@ -53,6 +53,8 @@ pub(crate) struct JsonTypes {
     pub(crate) has_literal: bool,
     /// An object or an array.
     pub(crate) has_nested: bool,
+    /// The number of records that have the member, even as null.
+    pub(crate) records: usize,
 }
 
 /// The first records of a file, as text.
@@ -202,6 +204,7 @@ impl RawSample {
             }
 
             let types = &mut self.json_types[index];
+            types.records += 1;
             match member.as_bytes().first() {
                 Some(b'"') => types.has_string = true,
                 Some(b'{' | b'[') => types.has_nested = true,

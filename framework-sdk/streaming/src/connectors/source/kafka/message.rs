@@ -8,9 +8,10 @@ use krafka::ConsumerRecord;
 use super::partition_name;
 use crate::connectors::registry::{MessageError, MessagePart, SchemaHeaders, find_schema_id};
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
-use crate::connectors::source::format::{JsonDecoder, csv_message_fields};
+use crate::connectors::source::format::{JsonDecoder, MemberCheck, csv_message_fields};
 use crate::language::job::{MessageFormat, Source, Taken};
 use crate::language::value::{CutColumns, Value};
+use crate::storage::register::MemberTally;
 
 /// The timestamp of a message that has none.
 const NO_TIMESTAMP: i64 = -1;
@@ -121,6 +122,7 @@ pub(crate) struct MessageDecoder<'a> {
     parts: &'a [Taken],
     parser: FieldParser<'a>,
     json: JsonDecoder,
+    members: MemberCheck<'a>,
     /// Number of columns that are read from the value.
     width: usize,
 }
@@ -129,8 +131,16 @@ impl<'a> MessageDecoder<'a> {
     pub(crate) fn new(source: &'a Source, format: MessageFormat, parts: &'a [Taken]) -> Self {
         let columns = source.columns.iter().zip(parts);
         let names = columns.filter(|(_, parts)| **parts == Taken::Value);
-        let json = JsonDecoder::new(names.clone().map(|(column, _)| &*column.name));
-        Self { format, parts, parser: FieldParser::new(source), json, width: names.count() }
+        let json = JsonDecoder::new(names.clone().map(|(column, _)| &*column.name))
+            .with_aliases(&source.members.aliases);
+        Self {
+            format,
+            parts,
+            parser: FieldParser::new(source),
+            json,
+            members: MemberCheck::new(source),
+            width: names.count(),
+        }
     }
 
     /// See [`FieldParser::with_legacy`].
@@ -152,8 +162,21 @@ impl<'a> MessageDecoder<'a> {
         self.json.merge_absent(absent);
     }
 
+    /// Appends the decoded JSON messages to `tally`.
+    pub(crate) fn append_tally(&self, tally: &mut MemberTally) {
+        self.members.append_tally(tally);
+    }
+
     /// Decodes one message. The value columns of a tombstone are null.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, Box<DecodeError>> {
+        let is_object = self.format != MessageFormat::Csv && !message.is_tombstone();
+        let row = self.read_row(message, is_object);
+        self.members.end_record(is_object && row.is_ok());
+        row
+    }
+
+    #[inline]
+    fn read_row(&self, message: &Message, is_object: bool) -> Result<Row, Box<DecodeError>> {
         let explain =
             |error: Box<DecodeError>| message.find_framing_error(MessagePart::Value).map_or(error, Box::new);
         let (members, fields) = match self.format {
@@ -176,6 +199,10 @@ impl<'a> MessageDecoder<'a> {
                 Taken::Value => match (members.next().flatten(), fields.next().flatten()) {
                     (Some(member), _) => self.parser.parse_member(index, member)?,
                     (None, Some(text)) => self.parser.parse_value(index, &text)?,
+                    (None, None) if is_object => {
+                        self.members.accept_missing(index, message.text())?;
+                        Value::Null
+                    }
                     (None, None) => Value::Null,
                 },
                 _ => message.read_part(*part, index, &self.parser)?,

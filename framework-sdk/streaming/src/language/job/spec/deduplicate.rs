@@ -15,6 +15,18 @@ pub struct Deduplicate {
     pub keys: Vec<String>,
     /// A record is a duplicate only of one that is less than this time away. `None` for no limit.
     pub within_ms: Option<i64>,
+    /// Not in the topology hash: the stored keys keep their meaning.
+    #[serde(skip)]
+    pub(crate) nulls: NullKeys,
+}
+
+/// How keys that contain a null compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NullKeys {
+    /// Such a key identifies nothing, as in a unique constraint.
+    Distinct,
+    /// As in `SELECT DISTINCT`.
+    Equal,
 }
 
 impl Deduplicate {
@@ -30,7 +42,13 @@ impl Deduplicate {
             );
         }
 
+        let nulls = if keys.is_some() { NullKeys::Distinct } else { NullKeys::Equal };
         Self {
+            nulls: section.choice(
+                "nulls",
+                &[("distinct", NullKeys::Distinct), ("equal", NullKeys::Equal)],
+                Some(nulls),
+            ),
             keys: keys.unwrap_or_else(|| columns.iter().map(|column| column.name.clone()).collect()),
             within_ms: section.duration("within", MIN_WINDOW, MAX_WINDOW).map(millis),
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -10,6 +11,9 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type, read_path};
 use crate::language::job::{Notation, STREAM_JOIN_HINT, expr};
 use crate::language::value::{Column, Type};
+
+const DEFAULT_SETTLE_TIME: Duration = Duration::from_secs(1);
+const MAX_SETTLE_TIME: Duration = Duration::from_secs(3600);
 
 /// A file with one row per key. Every executor loads it in full.
 #[derive(Clone, Debug)]
@@ -26,6 +30,8 @@ pub struct LookupTable {
     pub notation: Notation,
     /// The columns that the file may lack. They are then null.
     pub optional_columns: BTreeSet<String>,
+    /// How long the file must be unchanged before it counts as complete. Zero accepts it at once.
+    pub settle_time: Duration,
 }
 
 /// A lookup join: appends the columns of the table row whose key equals the value of a stream column.
@@ -80,6 +86,9 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
         dialect,
         notation,
         optional_columns,
+        settle_time: section
+            .duration("settle_time", Duration::ZERO, MAX_SETTLE_TIME)
+            .unwrap_or(DEFAULT_SETTLE_TIME),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::language::job::{Input, Job, SinkTarget};
 use crate::language::value::{Type, Value};
 
 const MAX_URLS: usize = 8;
-const MAX_ALIASES: usize = 16;
+pub(super) const MAX_ALIASES: usize = 16;
 const MAX_BAD_SCHEMA_IDS: usize = 1000;
 
 /// Connection settings of a Confluent-compatible schema registry.

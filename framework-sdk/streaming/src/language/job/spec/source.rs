@@ -1,6 +1,7 @@
 //! The `[source]` section of a job file: its types and validation.
 
 mod drift;
+mod members;
 mod notation;
 
 use std::collections::BTreeSet;
@@ -10,6 +11,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 pub use self::drift::DriftCheck;
+pub use self::members::MemberRules;
+pub(crate) use self::members::MissingMembers;
 pub use self::notation::Notation;
 use super::directory::{self, Directory, read_directory};
 use super::generator::Generator;
@@ -42,6 +45,7 @@ pub struct Source {
     pub optional_columns: BTreeSet<String>,
     /// Set if the job reports input that its columns do not cover.
     pub drift: Option<DriftCheck>,
+    pub members: MemberRules,
 }
 
 /// A replayable input. Received records are made replayable by a WAL.
@@ -121,6 +125,7 @@ impl Source {
             notation,
             optional_columns: BTreeSet::new(),
             drift: None,
+            members: MemberRules::default(),
         }
     }
 
@@ -189,7 +194,8 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
 
     let mut notation = Notation::read(section);
     let mut optional_columns = BTreeSet::new();
-    let columns = read_columns(section, &mut input, &mut notation, &mut optional_columns);
+    let mut members = MemberRules::read(section, &input);
+    let columns = read_columns(section, &mut input, &mut notation, &mut optional_columns, &mut members);
     if let Input::Files(dir) = &input {
         directory::check_columns(section, dir, &columns);
     }
@@ -202,7 +208,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         .has("event_time")
         .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
     notation.check_years(section, finite);
-    let drift = DriftCheck::read(section, &input);
+    let drift = DriftCheck::read(section, &input, &members);
     Source {
         input,
         finite,
@@ -213,6 +219,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         notation,
         optional_columns,
         drift,
+        members,
     }
 }
 
@@ -221,6 +228,7 @@ fn read_columns(
     input: &mut Input,
     notation: &mut Notation,
     optional: &mut BTreeSet<String>,
+    members: &mut MemberRules,
 ) -> Vec<Column> {
     let present = section.has("columns");
     let mut names = BTreeSet::new();
@@ -254,6 +262,7 @@ fn read_columns(
             topic.decoding.read_column(s, kind.unwrap_or(Type::Text), part, topic.format);
         }
 
+        members.read_column(s, input, &name);
         let column = Column { name, kind: kind.unwrap_or(Type::Text) };
         notation.read_column(s, &column);
         column
@@ -300,6 +309,7 @@ fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
         notation: Notation::default(),
         optional_columns: BTreeSet::new(),
         drift: None,
+        members: MemberRules::default(),
         on_bad_record: OnBadRecord::Fail,
     }
 }

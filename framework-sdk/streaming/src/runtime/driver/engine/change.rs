@@ -101,6 +101,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let has_same_columns = old.is_some_and(|old| !old.list_changes(&signature).contains(&SOURCE_COLUMNS));
         if !has_same_columns || extension.rules != self.extension.rules {
             extension.absent_columns = None;
+            extension.absences.members = Default::default();
             self.convert_parquet_position(&mut register, &mut extension).await?;
         }
 

@@ -2,7 +2,7 @@
 
 use super::cut_digits::describe_cut_digits;
 use super::output::list_output_notes;
-use super::{Engine, MAX_ERROR_CHARS, drift};
+use super::{Engine, MAX_ERROR_CHARS, absences, drift};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Input, Job, OnLate};
 use crate::runtime::driver::EngineError;
@@ -29,6 +29,7 @@ impl<S, X, P> Engine<S, X, P> {
         }
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(describe_cut_digits(job, &extension.cut_columns));
+        notes.extend(absences::describe(job, extension));
         if let Publisher::Postgres(sink) = &self.publisher {
             notes.extend(sink.note());
         }

@@ -392,6 +392,7 @@ mod tests {
             max_event_ms: None,
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            absences: Box::default(),
             cut_columns: Default::default(),
             drift: Vec::new(),
             memory_bytes: 0,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Input, Source};
+use super::{Input, MemberRules, Source};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::MAX_COLUMNS;
 use crate::language::job::{KafkaTopic, MessageFormat, Taken};
@@ -30,12 +30,13 @@ impl Source {
     /// Returns the names by which columns read the fields of a record. For a message, that is its value.
     pub(crate) fn list_field_names(&self) -> Vec<&str> {
         let names = self.columns.iter().map(|column| column.name.as_str());
-        let Input::Kafka(topic) = &self.input else { return names.collect() };
+        let plain_aliases = self.members.aliases.values().flatten().map(String::as_str);
+        let Input::Kafka(topic) = &self.input else { return names.chain(plain_aliases).collect() };
 
         // The row of a change repeats the fields of its key.
         let is_in_row =
             |part: Taken| part == Taken::Value || (part == Taken::Key && topic.decoding.debezium.is_some());
-        let mut read = Vec::new();
+        let mut read: Vec<&str> = plain_aliases.collect();
         for (index, name) in names.enumerate().filter(|(index, _)| is_in_row(topic.taken[*index])) {
             let aliases = topic.decoding.fields.get(index).into_iter().flat_map(|field| &field.aliases);
             read.push(name);
@@ -46,7 +47,7 @@ impl Source {
 }
 
 impl DriftCheck {
-    pub(super) fn read(section: &mut Section<'_>, input: &Input) -> Option<Self> {
+    pub(super) fn read(section: &mut Section<'_>, input: &Input, members: &MemberRules) -> Option<Self> {
         if !matches!(input, Input::Files(_) | Input::Kafka(_)) {
             if section.has("detect_drift") {
                 section.reject("detect_drift", "applies only to files and Kafka");
@@ -55,9 +56,8 @@ impl DriftCheck {
         }
 
         let is_enabled = section.boolean("detect_drift", false);
-        let mut read_names = |key| section.texts(key, MAX_COLUMNS).into_iter().flatten().collect();
-        let keys =
-            Self { ignored_columns: read_names("ignored_columns"), watch_zeros: read_names("watch_zeros") };
+        let watch_zeros = section.texts("watch_zeros", MAX_COLUMNS).into_iter().flatten().collect();
+        let keys = Self { ignored_columns: members.ignored.clone(), watch_zeros };
         is_enabled.then_some(keys)
     }
 }

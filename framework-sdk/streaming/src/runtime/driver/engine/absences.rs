@@ -1,0 +1,151 @@
+//! Absences in the driver: compares what the slots have missed with the job's history, before a batch is committed.
+//!
+//! What has evidently disappeared stops the job, what probably has raises a problem, and the rest is counted in a note.
+
+mod tables;
+
+use tepui_std_ext::text::format_count;
+
+use crate::language::job::{Input, Job, MissingMembers, NullKeys, Source};
+use crate::runtime::batch::{SlotFailure, SlotResult};
+use crate::storage::problems::{ProblemKind, ProblemTracker};
+use crate::storage::register::{Absences, MemberGaps, MemberTally, RegisterExtension, SlotAbsences};
+
+const MISSING_MEMBER: ProblemKind = ProblemKind("missing_member");
+const MEMBER_REMEDY: &str = "if it has another name, add that to the column's `aliases`; if records may lack it, give \
+                             the column `optional = true`";
+/// This many consecutive records with or without a member are no coincidence.
+const MIN_RUN: u64 = 20;
+/// Maximum number of message types whose fields are remembered.
+const MAX_TYPES: usize = 64;
+
+/// Adds the reports of a batch to the history in `extension`.
+///
+/// # Errors
+/// If the batch has read a renamed or removed field as null or as a default.
+pub(super) fn judge(
+    job: &Job,
+    batch_time_ms: i64,
+    results: &[SlotResult],
+    extension: &mut RegisterExtension,
+    problems: &ProblemTracker,
+) -> Result<(), SlotFailure> {
+    let mut results: Vec<&SlotResult> = results.iter().collect();
+    results.sort_by_key(|result| result.slot);
+    let reports: Vec<&SlotAbsences> = results.iter().map(|result| &*result.absences).collect();
+
+    let history = &mut extension.absences;
+    for report in &reports {
+        history.members.append(&report.members);
+        history.keyless_rows += report.keyless_rows;
+    }
+    judge_fields(history, &reports)?;
+    judge_members(&job.source, &mut history.members, problems)?;
+
+    tables::judge(job, batch_time_ms, &reports, &mut history.tables, problems);
+    extension.unmatched_records =
+        history.tables.values().map(|table| table.unmatched).reduce(u64::saturating_add);
+    Ok(())
+}
+
+/// Stops at a schema that has an unread field where another one had the field of a column.
+fn judge_fields(history: &mut Absences, reports: &[&SlotAbsences]) -> Result<(), SlotFailure> {
+    let writers = || reports.iter().flat_map(|report| &report.writers);
+    for writer in writers() {
+        if history.fields.len() < MAX_TYPES || history.fields.contains_key(&writer.type_name) {
+            let known = history.fields.entry(writer.type_name.clone()).or_default();
+            known.retain(|column, _| writer.lacking.contains(column));
+            known.extend(writer.found.clone());
+        }
+    }
+
+    for writer in writers() {
+        let Some(known) = history.fields.get(&writer.type_name) else { continue };
+        for (column, place) in known.iter().filter(|(column, _)| writer.lacking.contains(column)) {
+            if let Some((other, _)) = writer.unread.iter().find(|(_, unread)| place.starts_with(*unread)) {
+                return Err(SlotFailure::fatal(format!(
+                    "schema {} has the field `{}` in place of `{column}`; if it was renamed, add the full new name to \
+                     the column's `aliases`; if it is another field, add it to `source.ignored_columns`",
+                    writer.schema,
+                    other.escape_debug()
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn judge_members(
+    source: &Source,
+    tally: &mut MemberTally,
+    problems: &ProblemTracker,
+) -> Result<(), SlotFailure> {
+    tally.gaps.retain(|column, _| {
+        source.members.missing != MissingMembers::Null && !source.optional_columns.contains(column)
+    });
+
+    // A receiver has acknowledged its records, and one sender must not stop the job for the others.
+    let has_disappeared = |gaps: &MemberGaps| gaps.start >= MIN_RUN && gaps.longest_run >= MIN_RUN;
+    if !matches!(source.input, Input::Received(_))
+        && let Some((column, gaps)) = tally.gaps.iter().find(|(_, gaps)| has_disappeared(gaps))
+    {
+        return Err(SlotFailure::fatal(format!(
+            "the JSON member `{column}` was in each of the first {} records, and is now missing from {} in a row; \
+             {MEMBER_REMEDY}",
+            gaps.start, gaps.longest_run
+        )));
+    }
+
+    let suspect = tally.gaps.iter().find(|(_, gaps)| is_overdue(gaps, tally.records));
+    let message = suspect.map(|(column, gaps)| {
+        let records = format_count(gaps.last_run, "record");
+        format!("the JSON member `{column}` is missing from the last {records}, and is read as null")
+    });
+    problems.set(MISSING_MEMBER, message.as_deref(), MEMBER_REMEDY);
+    Ok(())
+}
+
+/// Returns whether the last of `records` lack a member for longer than its earlier frequency explains.
+fn is_overdue(gaps: &MemberGaps, records: u64) -> bool {
+    if gaps.end < records {
+        return false;
+    }
+    if gaps.last_run == gaps.records {
+        return gaps.start >= MIN_RUN || gaps.last_run >= MIN_RUN;
+    }
+
+    let frequency = (records - gaps.records) as f64 / (records - gaps.last_run) as f64;
+    gaps.last_run as f64 * frequency >= MIN_RUN as f64
+}
+
+/// Returns the notes on a job's absences.
+pub(super) fn describe(job: &Job, extension: &RegisterExtension) -> Vec<String> {
+    let history = &extension.absences;
+    let mut notes = Vec::from_iter(tables::describe(&history.tables));
+
+    // Another note names the members that no record has.
+    let sparse = history.members.gaps.iter().filter(|(_, gaps)| gaps.records < history.members.records);
+    let counts: Vec<String> =
+        sparse.map(|(column, gaps)| format!("`{column}` in {}", gaps.records)).collect();
+    if !counts.is_empty() {
+        notes.push(format!(
+            "JSON records lack members, which are read as null; give such columns `aliases` or `optional = true`: {}",
+            counts.join(", ")
+        ));
+    }
+
+    if let Some(deduplicate) = &job.deduplicate
+        && history.keyless_rows > 0
+    {
+        let effect = match deduplicate.nulls {
+            NullKeys::Distinct => "such rows are all kept",
+            NullKeys::Equal => "nulls count as equal, so such rows can be dropped as duplicates",
+        };
+        let rows = format_count(history.keyless_rows, "row");
+        notes.push(format!(
+            "{rows} had a null in the deduplication key; {effect}: `{}`",
+            deduplicate.keys.join("`, `")
+        ));
+    }
+    notes
+}
