@@ -1,4 +1,5 @@
 //! GPU assignment: gives each command with a `gpus` resource devices of its own in `CUDA_VISIBLE_DEVICES`.
+//! On an agent that offers GPUs, other commands get an empty list.
 //!
 //! The variable is added to the task before its launch is checkpointed, so the assignment needs no other state.
 
@@ -21,10 +22,18 @@ pub fn count_gpus(resources: &[v1::Resource]) -> usize {
 impl Agent {
     /// Assigns free GPUs to those of `new` that do not choose their own. Returns a rejection if too few are free.
     pub(crate) fn assign_gpus(&self, new: &mut [NewTask]) -> Option<Rejection> {
+        let offers_gpus = count_gpus(&self.config.agent_info.resources) > 0;
         for index in 0..new.len() {
             let info = &new[index].info;
             let count = count_gpus(&info.resources);
-            if count == 0 || info.command.is_none() || device_list(info).is_some() {
+            if info.command.is_none() || device_list(info).is_some() {
+                continue;
+            }
+
+            // Without the variable, a task would see all devices. A task group may use those of its executor.
+            let shares_gpus =
+                info.executor.as_ref().is_some_and(|executor| count_gpus(&executor.resources) > 0);
+            if count == 0 && (!offers_gpus || shares_gpus) {
                 continue;
             }
 

@@ -1,9 +1,9 @@
 //! Tests of the assignment of GPUs to tasks.
 
-use tepui_agent_core::{GPU_VARIABLE, Input, RecoveredProcess};
+use tepui_agent_core::{Agent, GPU_VARIABLE, Input, RecoveredProcess};
 use tepui_proto::v1;
 
-use crate::rig::{Rig, key};
+use crate::rig::{Rig, config, key};
 
 /// Launches a task and returns its device list, or `None` if it was rejected.
 fn launch(rig: &mut Rig, sequence: u64, gpus: f64, own: Option<&str>) -> Option<String> {
@@ -42,4 +42,25 @@ fn a_task_that_chooses_its_gpus_holds_no_more_than_its_allocation() {
     let mut rig = Rig::registered();
     assert_eq!(launch(&mut rig, 1, 1.0, Some("1,2")).unwrap(), "1,2");
     assert_eq!(launch(&mut rig, 2, 3.0, None).unwrap(), "0,2,3");
+}
+
+#[test]
+fn a_task_without_gpus_sees_none_of_those_that_the_agent_offers() {
+    for (offered, expected) in [(0.0, None), (4.0, Some(""))] {
+        let mut config = config(1);
+        let scalar = Some(v1::value::Scalar { value: Some(offered) });
+        config.agent_info.resources.push(v1::Resource {
+            name: Some("gpus".into()),
+            scalar,
+            ..Default::default()
+        });
+        let mut rig = Rig::new();
+        rig.agent = Agent::new(config, Default::default());
+        rig.register();
+
+        rig.run_with("1", 1, |_| {});
+        let environment = rig.launched.pop().unwrap().info.command.unwrap().environment.unwrap_or_default();
+        let devices = environment.variables.iter().find(|variable| variable.name() == GPU_VARIABLE);
+        assert_eq!(devices.map(|variable| variable.value()), expected);
+    }
 }
