@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use base64::prelude::*;
 use futures::{StreamExt, stream};
 use tepui_testkit::image::{TestImage, digest};
@@ -42,6 +42,8 @@ pub(crate) struct MockState {
     pub(crate) realm: String,
     /// Only repositories ask for credentials.
     pub(crate) has_open_root: bool,
+    /// A header with a Basic challenge precedes that of the Bearer challenge.
+    pub(crate) offers_basic: bool,
 }
 
 pub(crate) struct MockRegistry {
@@ -134,8 +136,10 @@ impl MockState {
                 .ok_or((StatusCode::NOT_FOUND, INTERNAL_TEXT))
                 .into_response(),
             _ => {
+                let basic = self.offers_basic.then(|| r#"Basic realm="mock""#.to_owned());
+                let bearer = format!(r#"Bearer realm="{}",service="mock""#, self.realm);
                 let challenge =
-                    [("www-authenticate", format!(r#"Bearer realm="{}",service="mock""#, self.realm))];
+                    AppendHeaders(basic.into_iter().chain([bearer]).map(|text| ("www-authenticate", text)));
                 (StatusCode::UNAUTHORIZED, challenge, format!("unauthorized {INTERNAL_TEXT}")).into_response()
             }
         }

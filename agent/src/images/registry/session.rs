@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{env, iter};
 
 use http_auth::{ChallengeParser, ChallengeRef};
-use reqwest::header::{ACCEPT, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
+use reqwest::header::{ACCEPT, HeaderMap, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Client, Method, NoProxy, Proxy, RequestBuilder, Response, StatusCode, Url};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -246,15 +246,23 @@ async fn log_in(
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             return Err(describe_response(&response));
         }
-        let Some(header) = response.headers().get(WWW_AUTHENTICATE) else { continue };
+        if !response.headers().contains_key(WWW_AUTHENTICATE) {
+            continue;
+        }
 
-        let mut challenges = ChallengeParser::new(header.to_str().unwrap_or_default()).flatten();
-        return match challenges.find_map(|challenge| to_token_url(&challenge, repository)) {
+        return match find_token_url(response.headers(), repository) {
             Some(url) => fetch_token(authorize(client.get(url), login)).await.map(Login::Bearer),
             None => Ok(login.clone()),
         };
     }
     Ok(Login::Anonymous)
+}
+
+/// Challenges can share a header, or each have their own.
+fn find_token_url(headers: &HeaderMap, repository: &str) -> Option<Url> {
+    let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
+    let mut challenges = values.flat_map(|value| ChallengeParser::new(value).flatten());
+    challenges.find_map(|challenge| to_token_url(&challenge, repository))
 }
 
 fn to_token_url(challenge: &ChallengeRef<'_>, repository: &str) -> Option<Url> {
@@ -294,7 +302,8 @@ async fn fetch_token(request: RequestBuilder) -> Result<String, Failure> {
     }
 
     let body = serde_json::from_slice::<TokenResponse>(&response.bytes().await?).ok();
-    let token = body.and_then(|body| body.token.or(body.access_token));
+    let mut tokens = body.into_iter().flat_map(|body| [body.token, body.access_token]).flatten();
+    let token = tokens.find(|token| !token.is_empty());
     token.ok_or_else(|| "the response does not follow the registry protocol".to_owned().into())
 }
 

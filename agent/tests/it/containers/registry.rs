@@ -276,6 +276,21 @@ async fn transient_errors_are_retried_and_the_cache_serves_only_what_the_registr
 }
 
 #[tokio::test]
+async fn a_login_finds_a_challenge_in_a_second_header_and_a_token_beside_an_empty_one() {
+    if !require(Prerequisite::Containers(&[BUSYBOX])) {
+        return;
+    }
+    let mock = MockRegistry::start("127.0.0.1").await;
+    mock.state().offers_basic = true;
+    let response = br#"{"token": "", "access_token": "member0"}"#;
+    mock.inject("token", vec![Fault::Body(response.to_vec()); 20]);
+
+    let mut cluster = Cluster::start(&mock.address, &|_| {}).await;
+    let name = mock.push("private/app", &image("first"));
+    assert_eq!(cluster.run(forced(with_login(&name, LOGIN))).await, "first");
+}
+
+#[tokio::test]
 async fn a_pull_spares_the_quota_of_the_registry_and_continues_while_it_makes_progress() {
     if !require(Prerequisite::Containers(&[BUSYBOX])) {
         return;
