@@ -19,8 +19,9 @@ TIMEOUT_S = 240
 
 
 class Airflow:
-    def __init__(self, home, url):
+    def __init__(self, home, url, options):
         self.home = home
+        self.options = options
         self.http = httpx.Client(base_url=f"{url}/api/v2", trust_env=False, timeout=60)
 
     def call(self, method, path, body=None):
@@ -59,8 +60,8 @@ class Airflow:
     def await_log(self, text, *task):
         until(lambda: text in self.log(*task), f"{text!r} in the log of {task}", TIMEOUT_S)
 
-    def clear(self, dag):
-        body = {"dry_run": False, "dag_run_id": "run-1", "only_failed": False}
+    def clear(self, dag, **more):
+        body = {"dry_run": False, "dag_run_id": "run-1", "only_failed": False, **more}
         self.call("POST", f"/dags/{dag}/clearTaskInstances", body)
 
     def starts(self, key):
@@ -108,7 +109,7 @@ def airflow(cluster, tmp_path_factory):
             for command in (f"api-server --host 127.0.0.1 --port {port}", "scheduler --skip-serve-logs"):
                 servers.append(subprocess.Popen(["airflow", *command.split()], start_new_session=True, **options))
 
-            airflow = Airflow(home, url)
+            airflow = Airflow(home, url, options)
             until(airflow.is_up, "the API server", TIMEOUT_S)
             token = airflow.http.get(f"{url}/auth/token").json()["access_token"]
             airflow.http.headers["Authorization"] = f"Bearer {token}"
@@ -179,6 +180,18 @@ def test_clearing_runs_a_new_job_and_marking_stops_it(airflow, client):
     third = airflow.await_starts("cleared", 3)[2]
     airflow.call("PATCH", "/dags/cleared/dagRuns/run-1/taskInstances/work", {"new_state": "failed"})
     until(lambda: client.job(third).status().state == "stopped", "the end of the job")
+
+
+def test_clearing_runs_a_new_job_although_fewer_retries_keep_max_tries(airflow):
+    airflow.trigger("edited")
+    assert airflow.result("edited", "work") == ("success", 1)
+
+    airflow.open_gate("edited")
+    subprocess.run(["airflow", "dags", "reserialize"], check=True, **airflow.options)
+    airflow.clear("edited", run_on_latest_version=True)
+    assert airflow.result("edited", "work") == ("success", 2)
+    assert airflow.task("edited", "work")["max_tries"] == 2
+    assert len(set(airflow.starts("edited"))) == 2
 
 
 def test_a_task_ends_like_its_spark_application_and_attaches_again(airflow):

@@ -8,7 +8,7 @@ A try records the job's name in Airflow's task state store before it submits the
     has failed or is stopped  submits a new one
     precedes a clearing       stops it, waits for its end, and submits a new one
 
-Clearing a task keeps its state, and is recognized by the new `max_tries` that Airflow gives the task instance.
+Clearing keeps a task's state. It shows in `max_tries`, which Airflow sets to the tries so far plus `retries`.
 """
 
 import json
@@ -37,6 +37,26 @@ STATE_KEY = "tepui_job"
 # Airflow sends SIGKILL five seconds after SIGTERM, so no wait may keep the operator from noticing the latter.
 KILL_CHECK_INTERVAL_S = 0.2
 SPARK_PATH_KEYS = ("application", "properties_file", "jars", "py_files", "files", "archives")
+
+
+def _read_counters(context: Context) -> dict[str, int]:
+    ti = context["ti"]
+    clear_number = getattr(context.get("dag_run"), "clear_number", None) or 0
+    return {"max_tries": ti.max_tries, "try_number": ti.try_number, "clear_number": clear_number}
+
+
+def _is_cleared(record: Mapping[str, Any], counters: Mapping[str, int], retries: int) -> bool:
+    """Returns whether the task instance was cleared after the try that wrote `record`."""
+    if record["max_tries"] != counters["max_tries"]:
+        return True
+
+    # With fewer `retries`, a clearing can arrive at the same `max_tries`. Older records have no other counter.
+    recorded_try = record.get("try_number", counters["try_number"] - 1)
+    if not recorded_try <= counters["max_tries"] - retries < counters["try_number"]:
+        return False
+
+    # That edit alone, between two tries, must not repeat a job. The DAG run counts the clearings of all its tasks.
+    return bool(record.get("clear_number", 0) != counters["clear_number"])
 
 
 class TepuiJobOperator(BaseOperator):
@@ -76,11 +96,11 @@ class TepuiJobOperator(BaseOperator):
 
         spec = self._build_spec(context)
         store = context["task_state_store"]
-        max_tries = context["ti"].max_tries
+        counters = _read_counters(context)
         hook = TepuiHook(self.tepui_conn_id)
         with hook.get_conn() as client:
             previous: Any = store.get(STATE_KEY)
-            is_retry = previous is not None and previous["max_tries"] == max_tries
+            is_retry = previous is not None and not _is_cleared(previous, counters, self.retries or 0)
             if is_retry and previous.get("succeeded"):
                 self.log.info("Job %s has already succeeded.", previous["name"])
                 return str(previous["name"])
@@ -89,7 +109,7 @@ class TepuiJobOperator(BaseOperator):
             try:
                 if job is None or not self._take_over(job, is_retry):
                     job = client.job(f"{spec['name']}-{uuid.uuid4().hex[:12]}", role=spec.get("role"))
-                record: dict[str, Any] = {"name": job.name, "role": job.role, "max_tries": max_tries}
+                record: dict[str, Any] = {"name": job.name, "role": job.role, **counters}
                 store.set(STATE_KEY, record)
 
                 if self._find_status(job) is None:

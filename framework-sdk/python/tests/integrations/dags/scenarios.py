@@ -36,6 +36,10 @@ with DAG("killed", default_args=DEFAULTS):
 with DAG("cleared", default_args=DEFAULTS):
     TepuiJobOperator(task_id="work", job=gated("cleared"), retries=1)
 
+with DAG("edited", default_args=DEFAULTS):
+    is_edited = os.path.exists(f"{DIRECTORY}/edited.gate")
+    TepuiJobOperator(task_id="work", job=job("edited", "true"), retries=1 if is_edited else 2)
+
 with DAG("spark", default_args=DEFAULTS):
     TepuiSparkOperator(task_id="good", application="application.py", arguments=[DIRECTORY], retries=1, **SPARK)
     TepuiSparkOperator(task_id="bad", application="application.py", **SPARK)
