@@ -132,7 +132,7 @@ export class Cluster {
       format = "csv"
       columns = [{ name = "kind" }, { name = "at", type = "int" }]
       on_bad_record = "dead_letter"
-      event_time = { column = "at", format = "unix_ms", watermark_delay = "1s" }`));
+      event_time = { column = "at", format = "unix_ms", watermark_delay = "1s", max_idle = "0s" }`));
   }
 
   feedStream(name, records) {

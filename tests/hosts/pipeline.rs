@@ -28,7 +28,7 @@ const JOB: &str = "
     source.on_bad_record = 'dead_letter'
     source.null_values = ['', 'NA']
     source.columns = [{ name = 'carrier' }, { name = 'dep_delay', type = 'int' }, { name = 'time_hour', type = 'time' }]
-    source.event_time = { column = 'time_hour', watermark_delay = '3d' }
+    source.event_time = { column = 'time_hour', watermark_delay = '3d', max_idle = '1s' }
     window.size = '1d'
     aggregate.keys = ['carrier']
     aggregate.values = [

@@ -39,7 +39,7 @@ pub use runtime::program::{IntoRecords, Program};
 pub use runtime::{driver, executor, receiver, savepoint};
 pub use storage::state::StateError;
 pub use storage::{Disk, FileFault, FileRef, register};
-pub use tools::{backup_bucket, change, checkpoint, infer, local, submit};
+pub use tools::{backup_bucket, change, checkpoint, infer, local, submit, watermark};
 
 // Names from release 0.1.0.
 #[deprecated(note = "renamed to `IntoRecords`")]

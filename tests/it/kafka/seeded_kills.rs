@@ -61,7 +61,8 @@ fn build_jobs(seed: u64, broker: &Broker, database: &Postgres, dir: &Path) -> an
     // No `sink.key`, which would hide duplicate rows. `CLOSING_SEQ` looks like a date in seconds.
     let summed = format!(
         "{kafka}\ncheck_epoch_unit = false\n\
-         event_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms' }}\n[window]\nsize = '10ms'\n\
+         event_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms', max_idle = '0s' }}\n\
+         [window]\nsize = '10ms'\n\
          [aggregate]\nkeys = ['key']\nvalues = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'seq', as = 'sum' }}]\n\
          [sink]\nkind = 'postgres'\nurl = '{}'\ntable = 'sums_{seed}'\ncreate = true",
         database.url()

@@ -22,7 +22,7 @@ executors = { count = 1, cpus = 0.2 }
 kind = "files"
 path = "in"
 columns = [{ name = "time", type = "time" }, { name = "page" }]
-event_time = { column = "time", watermark_delay = "1s" }
+event_time = { column = "time", watermark_delay = "1s", max_idle = "0s" }
 on_bad_record = "skip"
 "#;
 

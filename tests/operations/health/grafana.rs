@@ -25,7 +25,7 @@ executors = { count = 1, cpus = 0.2 }
 kind = "files"
 path = "in"
 columns = [{ name = "time", type = "time" }, { name = "page" }]
-event_time = { column = "time" }
+event_time = { column = "time", max_idle = "0s" }
 "#;
 
 /// Fills in Grafana's variables as for a scrape interval of 15 s.

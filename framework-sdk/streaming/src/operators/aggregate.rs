@@ -33,6 +33,9 @@ use crate::language::job::{
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type, Value, scale_of};
 
+/// A record that is less far ahead of its batch time may have been written while the batch was planned.
+const MIN_CLOCK_ERROR_MS: i64 = 1000;
+
 /// Whether a record was aggregated or dropped as late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Observed {
@@ -99,6 +102,8 @@ pub(crate) struct Aggregator {
     unrounded: Vec<usize>,
     rules: Rules,
     precise_time: Option<PreciseTime>,
+    /// In a running aggregate with expiry, how far a record may be ahead of the wall clock and keep its time.
+    max_ahead_ms: Option<i64>,
     /// Set if the job sorts without aggregating.
     sorter: Option<Sorter>,
     output: OutputOperators,
@@ -183,6 +188,14 @@ impl Aggregator {
             precise_keys.iter().copied().chain(unrounded.iter().map(|value| keys.len() + value)).collect();
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));
 
+        let follows_clock = job.source.event_time.as_ref().is_some_and(|time| !time.allow_future);
+        let max_ahead_ms = match spec.window {
+            Window::Running { expire_after_ms: Some(ms) } if follows_clock => {
+                Some(ms.max(MIN_CLOCK_ERROR_MS))
+            }
+            _ => None,
+        };
+
         Some(Self {
             windows: Windows::new(&spec, has_panes(job)),
             keys,
@@ -194,6 +207,7 @@ impl Aggregator {
             unrounded,
             rules: job.rules,
             precise_time: PreciseTime::find(job, &spec),
+            max_ahead_ms,
             sorter,
             output: output.unwrap_or_default(),
             spec,
@@ -219,6 +233,18 @@ impl Aggregator {
     #[inline]
     pub(super) fn to_millis(&self, time: i64) -> i64 {
         self.precise_time.map_or(time, |precise| time.div_euclid(precise.ticks_per_ms))
+    }
+
+    /// Returns the time to pass to [`Self::observe`]. A record from a fast clock counts as of the wall clock, where it
+    /// would otherwise make its key start again from zero.
+    #[inline]
+    pub(crate) fn limit_to_clock(&self, time: i64, time_ms: i64, clock_ms: Option<i64>) -> i64 {
+        match (self.max_ahead_ms, clock_ms) {
+            (Some(ahead_ms), Some(clock_ms)) if time_ms >= clock_ms.saturating_add(ahead_ms) => {
+                clock_ms.saturating_mul(self.precise_time.map_or(1, |precise| precise.ticks_per_ms))
+            }
+            _ => time,
+        }
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -265,6 +291,23 @@ impl Aggregator {
                 windows.find_open_pane(event_ms, Some(watermark_ms), recent).is_none()
             }
             Windows::Sessions { .. } | Windows::Global => !self.is_running() && event_ms < watermark_ms,
+        }
+    }
+
+    /// Returns whether any window of a record has closed. With hopping windows, others may still be open.
+    pub(crate) fn has_closed_window(&self, event_ms: i64, watermark_ms: i64) -> bool {
+        match &self.windows {
+            Windows::Fixed(windows) => {
+                let recent = &mut RecentStart::default();
+                windows.covering(event_ms, recent).any(|start| windows.end(start) <= watermark_ms)
+            }
+            Windows::Calendar(windows) => {
+                windows.covering(event_ms, None).any(|start| windows.end(start) <= watermark_ms)
+            }
+            Windows::Sliding(windows) => {
+                windows.find_last_end(windows.find_first_open(event_ms)) <= watermark_ms
+            }
+            Windows::Sessions { .. } | Windows::Global => false,
         }
     }
 

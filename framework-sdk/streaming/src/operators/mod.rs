@@ -19,6 +19,7 @@ pub(crate) mod state;
 mod stateful;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod watermark;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;

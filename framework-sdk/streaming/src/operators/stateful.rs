@@ -1,6 +1,6 @@
 //! The stateful operators of a job, deduplication and then aggregation, and the clock that they share.
 //!
-//! The clock is event time if the source has one. Otherwise it is the batch time, which is then committed as the
+//! The clock is event time if the source has one. Otherwise it is the steady time, which is then committed as the
 //! watermark, so that it never runs backward and a new driver knows which state has expired.
 
 use super::{Aggregator, Deduplicator, GroupTable, SeenKey};
@@ -84,6 +84,11 @@ impl StatefulOperators {
     #[inline]
     pub(crate) fn can_match(&self, key: SeenKey<'_>) -> bool {
         self.deduplicator.as_ref().is_none_or(|deduplicator| deduplicator.can_match(key))
+    }
+
+    /// See [`Aggregator::has_closed_window`].
+    pub(crate) fn has_closed_window(&self, time_ms: i64, watermark_ms: i64) -> bool {
+        self.aggregator.as_ref().is_some_and(|operator| operator.has_closed_window(time_ms, watermark_ms))
     }
 
     /// Returns whether a record is late for either operator.

@@ -40,6 +40,8 @@ pub(crate) const DISMISSAL: &str = "TEPUI_DISMISSAL";
 pub(crate) const PUBLISH_ONLY: &str = PUBLISH_ONLY_VARIABLE;
 /// A request to realign the sink: the generation of the driver that had failed when an operator made it.
 pub(crate) const REALIGNMENT: &str = "TEPUI_REALIGNMENT";
+/// A [`ResetRequest`], as JSON.
+pub(crate) const WATERMARK_RESET: &str = "TEPUI_WATERMARK_RESET";
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
 /// have started before the cluster was secured.
 const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
@@ -72,6 +74,14 @@ pub(crate) fn executor_uses_tls() -> bool {
     std::env::var_os(STREAM_TLS).is_some()
 }
 
+/// An operator's request to take the watermark back. Only the first driver that gets it acts on it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct ResetRequest {
+    pub(crate) id: String,
+    /// `None` leaves the job without a watermark until its next records set one.
+    pub(crate) to_ms: Option<i64>,
+}
+
 /// Start options of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DriverOptions {
@@ -88,6 +98,7 @@ pub(crate) struct DriverOptions {
     pub(crate) publish_only: bool,
     /// See [`REALIGNMENT`].
     pub(crate) realignment: Option<u64>,
+    pub(crate) watermark_reset: Option<ResetRequest>,
     /// A note about this driver, for the job's status.
     pub(crate) note: Option<String>,
     /// An error that stops the job before it runs.
@@ -107,6 +118,9 @@ pub(crate) fn driver_options() -> DriverOptions {
         dismissal: std::env::var(DISMISSAL).ok().and_then(|text| serde_json::from_str(&text).ok()),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
         realignment: std::env::var(REALIGNMENT).ok().and_then(|text| text.parse().ok()),
+        watermark_reset: std::env::var(WATERMARK_RESET)
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok()),
         ..DriverOptions::default()
     }
 }

@@ -8,11 +8,13 @@
 //! wire/            the protocol between driver and executors
 //! savepoint/       copies of a job's last commit
 //! program/         user-defined functions in the user's executable
+//! clock.rs         a clock that does not step
 //! environment.rs   the environment of drivers and executors
 //! probe.rs         named points for crash tests; fail_point.rs injects faults there
 //! ```
 
 pub(crate) mod batch;
+mod clock;
 pub mod driver;
 pub(crate) mod environment;
 pub mod executor;

@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::language::job::{Input, Job, Rules};
-
 /// Tombstone offset: the entry is to be removed from the position.
 pub(crate) const TOMBSTONE: u64 = u64::MAX;
 
@@ -59,24 +57,6 @@ pub struct Range {
     pub records: u64,
     /// CRC-32 of the bytes, to detect a file that changes between planning and reading.
     pub crc: u32,
-}
-
-/// Returns the event time that drives the watermark, normally the latest one seen.
-///
-/// A file, partition or WAL with a backlog may lag far behind. While any has unread input, this is the earliest time
-/// that those have reached, and `None` if one of them has none yet.
-pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
-    let follows_splits = match job.source.input {
-        Input::Kafka(_) | Input::Received(_) => true,
-        Input::Files(_) => job.rules >= Rules::V3 && job.uses_watermark(),
-        Input::Generator(_) => false,
-    };
-    if !follows_splits {
-        return newest_ms;
-    }
-
-    let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
-    lagging.fold(newest_ms, Ord::min)
 }
 
 #[cfg(test)]

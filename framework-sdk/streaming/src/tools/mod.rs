@@ -6,6 +6,7 @@
 //! submit.rs         job → driver specification
 //! change.rs         what a changed job file keeps of a position
 //! checkpoint.rs     an operator's access to dead letters and stored files
+//! watermark.rs      an operator's request to take the watermark back
 //! backup_bucket.rs  S3 for the masters' backups
 //! command_line.rs   the command line of a program with user-defined functions
 //! ```
@@ -17,3 +18,4 @@ mod command_line;
 pub mod infer;
 pub mod local;
 pub mod submit;
+pub mod watermark;

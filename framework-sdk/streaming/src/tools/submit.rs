@@ -137,6 +137,10 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     if let Some(request) = before.and_then(|command| environment::get(command, environment::REALIGNMENT)) {
         inherit_realignment(client, spec, request).await?;
     }
+    if let Some(request) = before.and_then(|command| environment::get(command, environment::WATERMARK_RESET))
+    {
+        super::watermark::inherit_reset(client, spec, request).await?;
+    }
 
     // It applies only once, but an unchanged job would differ without it.
     if let Some(request) = before.and_then(|command| environment::get(command, environment::DISMISSAL)) {

@@ -33,6 +33,8 @@ const ACKNOWLEDGED_CHUNKS: u64 = 12;
 const ALL_CHUNKS: u64 = 14;
 const NUMBERS_PER_CHUNK: u64 = 22;
 
+/// 2024-03-01T00:00:00Z.
+const ORIGIN_MS: u64 = 1_709_251_200_000;
 const KEYS: u64 = 2;
 const WINDOW_SECS: u64 = 20;
 const HOP_SECS: u64 = 5;
@@ -198,6 +200,13 @@ async fn assert_dead_letters(
 /// Stops a job after this many records, which closes its files, and returns their rows.
 async fn finish(test: &TestCluster, job: &str, records: u64) -> anyhow::Result<Vec<String>> {
     wait_for_records(test, job, records).await?;
+    // The job first waits for further producers.
+    let last_end_ms = ORIGIN_MS + list_numbers(1..=ALL_CHUNKS).end() / HOP_SECS * HOP_SECS * 1000;
+    eventually(&format!("the last windows of {job}"), || async {
+        (read_register(test, job).await.ok()?["committed"]["watermark_ms"].as_u64()? >= last_end_ms)
+            .then_some(())
+    })
+    .await?;
     run(test, &["stream", "stop", job]).await?;
 
     assert_eq!(wait_for_records(test, job, 0).await?, records, "{job}");

@@ -9,6 +9,7 @@ mod plan;
 pub(crate) mod process;
 mod purge;
 mod realign;
+mod reset_watermark;
 mod run;
 mod run_view;
 pub(crate) mod savepoint;
@@ -48,6 +49,8 @@ enum StreamCommand {
     Stop(stop::StopArgs),
     /// Resume a stream that has failed because it, or its sink, was restored from a backup.
     Realign(realign::RealignArgs),
+    /// Take a stream's watermark back, after wrong event times have made correct records late.
+    ResetWatermark(reset_watermark::ResetWatermarkArgs),
     /// Print the bad and late records that a stream has set aside.
     DeadLetters(dead_letters::DeadLettersArgs),
     /// Remove a problem that you have dealt with, such as a past loss of records.
@@ -73,6 +76,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Scale(args) => scale::run(args).await,
         StreamCommand::Stop(args) => stop::run(args).await,
         StreamCommand::Realign(args) => Box::pin(realign::run(args)).await,
+        StreamCommand::ResetWatermark(args) => Box::pin(reset_watermark::run(args)).await,
         StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
         StreamCommand::Dismiss(args) => Box::pin(dismiss::run(args)).await,
         StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,

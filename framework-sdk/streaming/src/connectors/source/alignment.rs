@@ -1,13 +1,13 @@
 //! Watermark alignment: how a source catches up on several ordered splits, which are files, partitions or WALs.
 //!
 //! A split with unread input has an entry in the position that is not `done`. Its `event_ms` is the time that the split
-//! has reached: the latest one read from it or, if it has not been started, that of its first records. The watermark
-//! follows the smallest of these times, so no backlog is late, and a split without unread input holds nothing. The
-//! entries are part of the plan, so every attempt at a batch ends with the same watermark.
+//! has reached: the latest confirmed one or, if it has not been started, that of its first records. The watermark waits
+//! for the smallest of these times, so no backlog is late. The entries are part of the plan, so every attempt at a
+//! batch ends with the same watermark. For splits without unread input, see [`crate::operators::watermark`].
 //!
 //! The split that is furthest behind is read first. Otherwise the others would open windows that cannot close yet.
 
-use crate::language::job::{Job, Rules, Source};
+use crate::language::job::{Correction, Job, Source};
 
 /// Number of records at the start of a split from which its first time is taken.
 pub(super) const PEEKED_RECORDS: u64 = 16;
@@ -16,7 +16,7 @@ pub(super) const MAX_PEEKED_RECORDS: u64 = 1024;
 
 /// Returns whether the job reads its splits in the order of their event times.
 pub(crate) fn aligns_splits(job: &Job) -> bool {
-    job.uses_watermark() && job.rules >= Rules::V3
+    job.uses_watermark() && job.rules.applies(Correction::FileBacklog)
 }
 
 /// Returns whether a slot would accept this event time. One far in the future says nothing about the next record.

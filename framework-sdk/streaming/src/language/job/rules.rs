@@ -34,6 +34,7 @@ pub(crate) enum Correction {
     ParquetValues,
     QuotedText,
     PostgresDates,
+    KeptLateRecords,
     JobZone,
     ParquetMapValues,
 }
@@ -101,6 +102,12 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V3,
         summary: "a local time is not written to a `date` column as the day before",
         affects: |job| matches!(job.sink.target, SinkTarget::Postgres(_)),
+    },
+    CorrectionRow {
+        correction: Correction::KeptLateRecords,
+        since: Rules::V4,
+        summary: "late records are kept as dead letters, as with `on_late = \"dead_letter\"` but within a bound",
+        affects: |job| job.find_default_late_bound().is_some(),
     },
     CorrectionRow {
         correction: Correction::JobZone,

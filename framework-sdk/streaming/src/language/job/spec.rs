@@ -233,6 +233,28 @@ impl Job {
         self.source.event_time.is_some() && self.has_timed_state()
     }
 
+    /// Returns how many bytes of late records the job keeps, if it keeps them by default.
+    pub(crate) fn find_late_bound(&self) -> Option<u64> {
+        self.find_default_late_bound().filter(|_| self.rules.applies(super::Correction::KeptLateRecords))
+    }
+
+    /// Like [`Self::find_late_bound`], whatever the job's rules.
+    pub(super) fn find_default_late_bound(&self) -> Option<u64> {
+        let time = self.source.event_time.as_ref()?;
+        let has_default = !time.has_on_late && time.on_late == OnLate::Drop;
+        let has_windows =
+            self.aggregate.as_ref().is_some_and(|all| !matches!(all.window, Window::Running { .. }));
+        let can_be_late =
+            has_windows || self.deduplicate.as_ref().is_some_and(|spec| spec.within_ms.is_some());
+        (has_default && can_be_late).then_some(time.max_late_bytes)
+    }
+
+    /// Returns whether late records become dead letters.
+    pub(crate) fn keeps_late_records(&self) -> bool {
+        self.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter)
+            || self.find_late_bound().is_some()
+    }
+
     /// Returns the job's processing guarantee.
     pub fn guarantee(&self) -> Guarantee {
         Guarantee::of(self)

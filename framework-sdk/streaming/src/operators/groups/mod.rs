@@ -252,7 +252,7 @@ impl GroupTable {
     }
 
     /// Returns the current group of each key that was updated since the last call.
-    pub(crate) fn take_updated(&mut self) -> Vec<GroupId> {
+    pub(crate) fn take_updated(&mut self, confirmed_ms: i64) -> Vec<GroupId> {
         let mut ids = std::mem::take(&mut self.updated);
         // A session that was merged into another is represented by that one.
         ids.retain(|id| self.records.has_status(*id, Status::Updated));
@@ -261,11 +261,7 @@ impl GroupTable {
         }
 
         if self.layout.has_sessions {
-            for id in &mut ids {
-                *id = self.find_latest_session(*id);
-            }
-            ids.sort_unstable();
-            ids.dedup();
+            self.select_current_sessions(&mut ids, confirmed_ms);
         }
         ids
     }

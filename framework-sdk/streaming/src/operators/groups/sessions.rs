@@ -6,6 +6,8 @@
 //! dropped. So a later record never touches an emitted session, and replaying all deltas since the last base yields the
 //! same sessions.
 
+use std::cmp::Reverse;
+
 use super::{GroupId, GroupTable};
 use crate::operators::Overflow;
 
@@ -65,10 +67,25 @@ impl GroupTable {
         Ok(id)
     }
 
-    /// Returns the latest session with the same key as `id`.
-    pub(super) fn find_latest_session(&self, id: GroupId) -> GroupId {
-        let (start_ms, key) = self.records.identity(id);
-        self.find_session(self.hash(start_ms, key), key, i64::MAX).unwrap_or(id)
+    /// Replaces updated sessions by the current session of each of their keys. That is the latest one, except that one
+    /// which starts after `confirmed_ms` may be an outlier's, and counts only when it is updated.
+    pub(super) fn select_current_sessions(&self, ids: &mut Vec<GroupId>, confirmed_ms: i64) {
+        let mut has_unconfirmed = false;
+        for id in ids.iter_mut() {
+            let (start_ms, key) = self.records.identity(*id);
+            has_unconfirmed |= start_ms > confirmed_ms;
+            *id = self.find_session(self.hash(start_ms, key), key, start_ms.max(confirmed_ms)).unwrap_or(*id);
+        }
+
+        if has_unconfirmed {
+            ids.sort_unstable_by_key(|id| {
+                let (start_ms, key) = self.records.identity(*id);
+                (key, Reverse(start_ms))
+            });
+            ids.dedup_by_key(|id| self.records.identity(*id).1);
+        }
+        ids.sort_unstable();
+        ids.dedup();
     }
 
     /// Returns the latest session of `key` that starts by `max_start_ms`.

@@ -43,6 +43,8 @@ pub(crate) struct KeyedState {
     pane_queues: PaneQueues,
     /// The watermark that the state was last advanced to.
     watermark_ms: Option<i64>,
+    /// Later event times may be those of outliers.
+    pub(crate) confirmed_ms: i64,
 }
 
 impl KeyedState {
@@ -56,7 +58,13 @@ impl KeyedState {
             .map(|_| ShardContent { groups: operators.new_table(), seen: new_seen() })
             .collect();
         let withholds_rows = operators.withholds_rows;
-        let mut state = Self { operators, shards, pane_queues: PaneQueues::default(), watermark_ms };
+        let mut state = Self {
+            operators,
+            shards,
+            pane_queues: PaneQueues::default(),
+            watermark_ms,
+            confirmed_ms: i64::MAX,
+        };
         state.set_withholding(withholds_rows)?;
         Ok(state)
     }
@@ -199,7 +207,7 @@ impl KeyedState {
     ) -> Result<u64, E> {
         if self.is_running() {
             let mut updated: Vec<_> =
-                self.shards.iter_mut().map(|shard| shard.groups.take_updated()).collect();
+                self.shards.iter_mut().map(|shard| shard.groups.take_updated(self.confirmed_ms)).collect();
             self.emit_sorted(&mut updated, emit, to_error)?;
             // A running aggregate was emitted when it was last updated, so it expires without a row.
             self.expire(watermark_ms);

@@ -21,8 +21,12 @@ pub(super) enum RecordError {
          must consist of those"
     )]
     NullKeyOfChange(String),
-    #[error("column `{column}` is further in the future than `source.event_time.max_ahead` allows")]
-    TooFarAhead { column: String },
+    #[error(
+        "column `{column}` is further in the future than `source.event_time.max_ahead` allows; the job's clock \
+         shows {}",
+        format_rfc3339_ms(*clock_ms)
+    )]
+    TooFarAhead { column: String, clock_ms: i64 },
     #[error("the record has no event time")]
     NoEventTime,
     #[error("the event time is outside the years 1 to 9999; check `source.event_time.format`")]
@@ -33,6 +37,12 @@ pub(super) enum RecordError {
         format_rfc3339_ms(*.0)
     )]
     Late(i64),
+    #[error(
+        "late: event time {} is only in those of its windows that were still open; see \
+         `source.event_time.watermark_delay`",
+        format_rfc3339_ms(*.0)
+    )]
+    PartlyLate(i64),
     #[error(transparent)]
     Overflow(Overflow),
     /// A group of an aggregation has no row, for this reason.

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
 use super::bad_record::{FatalRecordError, RecordError};
-use super::task::SlotTask;
+use super::task::{KeptRecords, SlotTask};
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::Job;
 use crate::storage::dead_letters::DeadLetterDirectory;
@@ -81,6 +81,9 @@ struct DeadLetter<'a> {
 pub(super) struct DeadLetters {
     lines: Vec<u8>,
     bad_records: u64,
+    /// The bytes left for late records, if they are bounded.
+    pub(super) late_room: Option<u64>,
+    pub(super) kept_late: KeptRecords,
 }
 
 impl DeadLetters {
@@ -103,7 +106,7 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Adds a late record. A delayed file can make a whole slot late, so only the executor's memory limits these.
+    /// Adds a late record. Without a bound, only the executor's memory limits these, as a whole slot may be late.
     ///
     /// # Errors
     /// If the dead letters take half of `mem_mib`.
@@ -115,11 +118,38 @@ impl DeadLetters {
         record: OriginalRecord<'_>,
         mem_mib: u64,
     ) -> Result<(), FatalRecordError> {
+        if let Some(room) = self.late_room {
+            self.add_within(room, file, offset, error, record);
+            return Ok(());
+        }
+
         if self.lines.len() as u64 >= mem_mib << 19 {
             return Err(FatalRecordError::LateRecordLimit { mem_mib });
         }
         self.append(file, offset, &error.to_string(), record);
         Ok(())
+    }
+
+    /// Adds a late record if it fits. Otherwise no room is left, so that further ones cost nothing.
+    fn add_within(
+        &mut self,
+        room: u64,
+        file: &str,
+        offset: u64,
+        error: &RecordError,
+        record: OriginalRecord<'_>,
+    ) {
+        let start = self.lines.len();
+        self.append(file, offset, &error.to_string(), record);
+
+        let bytes = (self.lines.len() - start) as u64;
+        self.late_room = Some(room.saturating_sub(bytes));
+        if bytes > room {
+            self.lines.truncate(start);
+        } else {
+            self.kept_late.records += 1;
+            self.kept_late.bytes += bytes;
+        }
     }
 
     /// Appends a line, without a limit.

@@ -58,6 +58,10 @@ impl SlotRunner {
         let mut drift = MessageDrift::new(&self.job.source, &range.file);
         let mut newest_ms = None;
         for message in messages {
+            if let Some(sender) = &message.begins_request_of {
+                progress.times.begin_request(&range.file, sender);
+            }
+
             progress.bytes += message.bytes();
             if skip_tombstones && message.is_tombstone() {
                 progress.filtered += 1;
@@ -162,7 +166,8 @@ impl SlotRunner {
             SinkTarget::Kafka(target) => Some(MessageLimits::new(target)),
             _ => None,
         };
-        let task = SlotTask { batch_time_ms: Some(now_ms), ..SlotTask::default() };
+        let task =
+            SlotTask { batch_time_ms: Some(now_ms), steady_time_ms: Some(now_ms), ..SlotTask::default() };
         let mut progress = SlotProgress::default();
         // Only size limits depend on the encoding.
         progress.discards_output = limits.is_none() && !self.fans_out;

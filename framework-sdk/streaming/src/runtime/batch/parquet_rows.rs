@@ -159,14 +159,20 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Option<Result<(), Box<RecordError>>> {
-        let time_ms = self.stateful.as_ref()?.time_of(row.event_ms, task.batch_time_ms, task.watermark_ms)?;
-        if task.batch_time_ms.is_some() && row.event_ms > task.batch_time_ms {
+        let stateful = self.stateful.as_ref()?;
+        let time_ms = stateful.time_of(row.event_ms, task.batch_time_ms, task.watermark_ms)?;
+        let is_ahead = task.batch_time_ms.is_some() && row.event_ms > task.batch_time_ms;
+        if is_ahead
+            || task.watermark_ms.is_some_and(|at| time_ms < at && stateful.has_closed_window(time_ms, at))
+        {
             return None;
         }
 
         match cache.observe(&mut progress.groups, &row.values, key_code, time_ms, task.watermark_ms) {
             Ok(Observed::Added) => {
                 progress.max_event_ms = progress.max_event_ms.max(row.event_ms);
+                progress.times.see(row.event_ms);
+                progress.times.count(time_ms);
                 Some(Ok(()))
             }
             Ok(Observed::Late) => None,

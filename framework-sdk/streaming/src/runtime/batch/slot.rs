@@ -21,6 +21,7 @@ use crate::connectors::source::files::ParquetFiles;
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator};
 use crate::language::value::{CutColumns, Value};
+use crate::operators::watermark::TimeRecorder;
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::storage::register::{DriftFinding, SlotAbsences};
 use crate::storage::shared_dirs::{self, SharedDir};
@@ -61,6 +62,7 @@ pub(super) struct SlotProgress {
     samples: Vec<RecordSample>,
     pub(super) max_event_ms: Option<i64>,
     pub(super) newest_ms: BTreeMap<String, i64>,
+    pub(super) times: TimeRecorder,
     pub(super) absent_columns: Option<BTreeSet<String>>,
     pub(super) absences: SlotAbsences,
     pub(super) drift: Vec<DriftFinding>,
@@ -121,6 +123,7 @@ impl SlotRunner {
         self.job.revisions.clone_from(&task.revisions);
 
         let mut progress = SlotProgress::default();
+        progress.dead_letters.late_room = task.max_late_bytes;
         self.pipeline.refresh(&task.tables).map_err(|error| {
             self.awaits_table = matches!(error, LookupError::Pending(_));
             SlotFailure { transient: !matches!(error, LookupError::Invalid(_)), message: error.to_string() }
@@ -137,6 +140,7 @@ impl SlotRunner {
             if self.parquet.covers(&range.file) {
                 self.process_parquet(range, task, &mut progress)?;
                 progress.records += range.records;
+                progress.times.end_run(&task.ranges[index].file);
                 continue;
             }
 
@@ -155,6 +159,7 @@ impl SlotRunner {
                 };
             }
 
+            progress.times.end_run(&task.ranges[index].file);
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
             if matches!(self.reader, RangeReader::Kafka(_)) {
@@ -207,6 +212,8 @@ impl SlotRunner {
             samples: progress.samples,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,
+            recent_times: self.job.uses_watermark().then(|| progress.times.finish()),
+            kept_late: progress.dead_letters.kept_late,
             absent_columns: progress.absent_columns,
             absences: Box::new(progress.absences),
             drift: progress.drift,
@@ -245,7 +252,7 @@ impl SlotRunner {
         record: OriginalRecord<'_>,
         progress: &mut SlotProgress,
     ) -> Result<(), FatalRecordError> {
-        if matches!(*error, RecordError::Late(_)) {
+        if matches!(*error, RecordError::Late(_) | RecordError::PartlyLate(_)) {
             return progress.dead_letters.add_late(file, offset, &error, record, self.job.executors.mem_mib);
         }
 
@@ -297,16 +304,15 @@ impl SlotRunner {
         added
     }
 
-    /// Rejects an event time far in the future. The watermark is monotonic, so one such record would close all windows
-    /// permanently.
+    /// Rejects an event time far in the future. Its state would stay until then.
     fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), Box<RecordError>> {
-        if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
+        if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms.max(task.steady_time_ms))
             && event_ms > now_ms
             && self.job.uses_watermark()
             && let Some(time) = &self.job.source.event_time
             && u128::from(event_ms.abs_diff(now_ms)) > time.max_ahead.as_millis()
         {
-            return Err(RecordError::TooFarAhead { column: time.column.clone() }.into());
+            return Err(RecordError::TooFarAhead { column: time.column.clone(), clock_ms: now_ms }.into());
         }
         Ok(())
     }
@@ -358,8 +364,11 @@ impl SlotRunner {
         if self.sink_rejects_values {
             self.check_writable(rows, event_ms)?;
         }
-        // Check filtered records too, since their event time also advances the watermark.
-        self.check_event_time(event_ms, task)?;
+        // The driver of a release, which sends no steady time, also follows the times of filtered records.
+        if !rows.is_empty() || task.steady_time_ms.is_none() {
+            self.check_event_time(event_ms, task)?;
+        }
+        progress.times.see(event_ms);
 
         match &self.stateful {
             _ if rows.is_empty() => progress.filtered += 1,
@@ -385,7 +394,8 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), Box<RecordError>> {
-        let Some(time_ms) = stateful.time_of(event_ms, task.batch_time_ms, task.watermark_ms) else {
+        let clock_ms = task.steady_time_ms.or(task.batch_time_ms);
+        let Some(time_ms) = stateful.time_of(event_ms, clock_ms, task.watermark_ms) else {
             return Err(RecordError::NoEventTime.into());
         };
 
@@ -396,6 +406,7 @@ impl SlotRunner {
                 return Err(RecordError::OutsideCalendar.into());
             }
             Some(aggregator) if stateful.deduplicator.is_none() => {
+                let time = aggregator.limit_to_clock(time, time_ms, task.batch_time_ms);
                 let groups = progress.groups.get_or_insert_with(|| aggregator.new_table());
                 for values in rows {
                     observed = aggregator
@@ -413,14 +424,44 @@ impl SlotRunner {
             }
         }
 
-        if observed == Observed::Late {
-            progress.late += 1;
-            progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, &rows[0]));
-            if self.job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter) {
-                return Err(RecordError::Late(time_ms).into());
-            }
+        if observed == Observed::Added {
+            progress.times.count(time_ms);
         }
-        Ok(())
+        match task.watermark_ms {
+            Some(at)
+                if observed == Observed::Late
+                    || (time_ms < at && stateful.has_closed_window(time_ms, at)) =>
+            {
+                self.report_late(observed, &rows[0], time_ms, task, progress)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Counts a record that is missing from some or all of its windows. Returns an error if it is to be kept.
+    #[cold]
+    fn report_late(
+        &self,
+        observed: Observed,
+        row: &[Value],
+        time_ms: i64,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        progress.late += 1;
+        progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, row));
+
+        let is_kept = match progress.dead_letters.late_room {
+            Some(room) => room > 0,
+            None => {
+                self.job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter)
+            }
+        };
+        match observed {
+            _ if !is_kept => Ok(()),
+            Observed::Late => Err(RecordError::Late(time_ms).into()),
+            Observed::Added => Err(RecordError::PartlyLate(time_ms).into()),
+        }
     }
 }
 

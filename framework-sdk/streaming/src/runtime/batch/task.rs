@@ -9,6 +9,7 @@ use tepui_proto::stream_status::RecordSample;
 use crate::connectors::source::format::AccessPoint;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
+use crate::operators::watermark::RecentTimes;
 use crate::storage::FileRef;
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::Range;
@@ -26,8 +27,14 @@ pub(crate) struct SlotTask {
     pub(crate) ranges: SlotRanges,
     /// Watermark of the whole batch.
     pub(crate) watermark_ms: Option<i64>,
-    /// When the batch was planned. This is the only clock a slot may use. `None` if the driver is from an older build.
+    /// When the batch was planned. A slot reads no clock of its own. `None` if the driver is from an older build.
     pub(crate) batch_time_ms: Option<i64>,
+    /// See [`crate::storage::register::PlanStamp::steady_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) steady_time_ms: Option<i64>,
+    /// The room for late records, in a job that keeps them within a bound.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) max_late_bytes: Option<u64>,
     /// The job was begun by release 0.1.0, so plausibility checks that came later must not stop it.
     #[serde(default = "is_from_released_driver")]
     pub(crate) legacy: bool,
@@ -99,6 +106,12 @@ pub(crate) struct SlotResult {
     /// Latest event time per partition, for partitioned sources.
     #[serde(default)]
     pub(crate) newest_ms: BTreeMap<String, i64>,
+    /// `None` from an older executor, and in a job without a watermark.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recent_times: Option<Vec<RecentTimes>>,
+    /// The late records that had room within the task's bound.
+    #[serde(default)]
+    pub(crate) kept_late: KeptRecords,
     /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
     #[serde(default)]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
@@ -123,6 +136,13 @@ pub(crate) struct SlotResult {
     /// The encrypted content of `output`, if no file has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) embedded_output: Option<String>,
+}
+
+/// The number and size of some dead letters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptRecords {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
 }
 
 impl SlotResult {

@@ -15,6 +15,7 @@ mod change;
 mod cut_digits;
 mod dead_letters;
 mod drift;
+mod drops;
 mod early_merge;
 mod hazards;
 mod kafka;
@@ -27,6 +28,7 @@ mod storage;
 mod sweep;
 mod termination;
 mod waiting;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -46,6 +48,7 @@ use self::planning::ScanSummary;
 use self::small_batches::MAX_UNSTORED_TIME;
 use self::storage::RegisterWriter;
 use self::sweep::ReleasePace;
+use self::watermark::JobTime;
 use super::deduplication::Deduplication;
 use super::details::DetailsWriter;
 use super::error::EngineError;
@@ -55,13 +58,13 @@ use super::publisher::Publisher;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::{Scan, SourceError, SplitEnumerator};
 use crate::language::job::{Input, Job, Rules, Signature};
-use crate::operators::{StatefulOperators, watermark_ms};
+use crate::operators::StatefulOperators;
 use crate::runtime::batch::pacing::Pacer;
 use crate::runtime::batch::schedule::has_frequent_batches;
 use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::runtime::environment::DriverOptions;
 use crate::runtime::probe::{Point, Probe};
-use crate::storage::position::{Range, watermark_event_ms};
+use crate::storage::position::Range;
 use crate::storage::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
 use crate::storage::stall::{StallReason, StallTracker};
 use crate::storage::state::{ShardedState, StateError};
@@ -142,6 +145,9 @@ pub(crate) struct Engine<S, X, P> {
     active_at: Instant,
     /// The watermark that the idle timeout has advanced to.
     idle_watermark_ms: Option<i64>,
+    time: JobTime,
+    /// When to look for purged late records again.
+    purge_check_at: Instant,
 }
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
@@ -176,6 +182,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             delay_ms: 0,
             active_at: Instant::now(),
             idle_watermark_ms: None,
+            time: JobTime::start(None, 0),
+            purge_check_at: Instant::now(),
             setup,
         }
     }
@@ -269,6 +277,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         Box::pin(self.realign_sink()).await?;
         Box::pin(self.apply_change()).await?;
+        Box::pin(self.reset_watermark()).await?;
+        self.resume_time();
         for batch in [self.register.committed.batch, self.register.committed.batch + 1] {
             self.remove_superseded_letters(batch).await;
         }
@@ -287,6 +297,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
         Box::pin(self.realign_sink()).await?;
         Box::pin(self.apply_change()).await?;
+        Box::pin(self.reset_watermark()).await?;
         self.publish().await?;
         Box::pin(self.close_files()).await?;
         self.mark_published().await?;
@@ -324,14 +335,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.setup.probe.reach(Point::Planned, batch).await?;
 
         let plans_ahead = self.plans_ahead();
-        let (results, next_scan, slot_time) = self.run_slots(&plan, plans_ahead).await?;
+        let (mut results, next_scan, slot_time) = self.run_slots(&plan, plans_ahead).await?;
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
         drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
 
         let merge_started = Instant::now();
         self.stalls.begin(StallReason::Checkpoint);
-        let outcome = self.merge(&plan, results).await?;
+        let watermark_ms = self.advance_watermark(&plan, &mut results, &mut extension.watermark);
+        let outcome = self.merge(&plan, results, watermark_ms).await?;
         self.stalls.set(StallReason::Checkpoint, None);
 
         // Excludes the time spent scanning the next batch's input.
@@ -485,6 +497,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.end_offsets = extension.end_offsets.after_commit(plan.end_of_input);
         extension.paths = shared_dirs::list_paths(&self.setup.job);
         extension.withholds_rows = self.setup.job.writes_final_rows();
+        self.count_kept_records(plan.batch, results, &mut extension.kept_late);
 
         // The last batch is published, so its output is no longer read.
         extension.embedded_output = results.iter().filter_map(SlotResult::find_embedded_output).collect();
@@ -517,6 +530,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         records: u64,
         ms: u64,
     ) {
+        self.report_drops(register, extension);
         self.update_notes(register, extension);
         register.trouble = None;
         extension.pinned_error = None;
@@ -546,6 +560,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Must precede the next scan, which changes the file index.
     fn batch_work(&self, plan: &Plan) -> BatchWork {
         let plan_hash = plan.hash();
+        let steady_time_ms = self.find_steady_time(plan);
+        let late_room = self.extension.stamp.unwrap_or_default().late_room;
         let task = |(slot, ranges): (usize, &Vec<Range>)| SlotTask {
             generation: self.setup.generation,
             batch: plan.batch,
@@ -554,6 +570,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             attempt: String::new(),
             ranges: ranges.clone(),
             batch_time_ms: Some(plan.batch_time_ms),
+            steady_time_ms: Some(steady_time_ms),
+            max_late_bytes: self.setup.job.find_late_bound().map(|_| late_room),
             watermark_ms: self.register.committed.watermark_ms,
             legacy: self.extension.legacy,
             rules: self.extension.rules,
@@ -576,20 +594,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
     }
 
-    async fn merge(&mut self, plan: &Plan, results: Vec<SlotResult>) -> Result<BatchOutcome, EngineError> {
-        let committed = &self.register.committed;
-        let max_event_ms =
-            results.iter().map(|result| result.max_event_ms).max().flatten().max(committed.max_event_ms);
-        let event_ms = if self.extension.holds_watermark {
-            None
-        } else {
-            let position = batch::position_after(&self.register, &results);
-            watermark_event_ms(&self.setup.job, &position, max_event_ms)
-        };
-        let watermark_ms = watermark_ms(&self.setup.job, event_ms, plan.end_of_input)
-            .max(committed.watermark_ms)
-            .max(self.idle_watermark_ms);
-
+    async fn merge(
+        &mut self,
+        plan: &Plan,
+        results: Vec<SlotResult>,
+        watermark_ms: Option<i64>,
+    ) -> Result<BatchOutcome, EngineError> {
         let Some(mut shards) = self.shards.take() else {
             let state = StateRefs::default();
             return Ok(BatchOutcome {
@@ -610,6 +620,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             generation: self.setup.generation,
             watermark_ms,
             batch_time_ms: plan.batch_time_ms,
+            steady_time_ms: self.find_steady_time(plan),
             end_of_input: plan.end_of_input,
         };
         let (outcome, shards) = blocking(move || (merger.merge(&mut shards, results), shards)).await?;

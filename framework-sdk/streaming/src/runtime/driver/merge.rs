@@ -25,6 +25,7 @@ pub(crate) struct Merger {
     pub(super) generation: u64,
     pub(super) watermark_ms: Option<i64>,
     pub(super) batch_time_ms: i64,
+    pub(super) steady_time_ms: i64,
     pub(super) end_of_input: bool,
 }
 
@@ -43,7 +44,7 @@ impl Merger {
             shards.add(delta)?;
         }
 
-        let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
+        let watermark_ms = operators.watermark_after(self.steady_time_ms, self.watermark_ms);
         let Emitted { files: closed_output, windows_closed, bad_groups } = match &operators.aggregator {
             Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
             None => {
@@ -203,6 +204,7 @@ mod tests {
                 generation: 1,
                 watermark_ms,
                 batch_time_ms,
+                steady_time_ms: batch_time_ms,
                 end_of_input: false,
             };
             merger.merge(&mut shards, results).unwrap()

@@ -224,6 +224,10 @@ impl Fixture {
 
     /// Sends one record to this agent's receiver, retrying until it is acknowledged.
     async fn send_record(&self, agent: &str, n: u64) {
+        self.send_numbered(agent, &format!("{agent}-{n}"), 1, n).await;
+    }
+
+    async fn send_numbered(&self, agent: &str, sender: &str, number: u64, n: u64) {
         let wait = Wait::up_to(TIMEOUT);
         loop {
             let endpoints = self.endpoints().await;
@@ -234,8 +238,7 @@ impl Fixture {
             {
                 let request =
                     self.http.post(format!("http://{address}/records")).header("tepui-job", &self.job.name);
-                let request =
-                    request.header("tepui-sender", format!("{agent}-{n}")).header("tepui-number", 1);
+                let request = request.header("tepui-sender", sender).header("tepui-number", number);
                 let response = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
                 if response.is_ok_and(|response| response.status().is_success()) {
                     return;
@@ -384,8 +387,9 @@ async fn every_record_counts_once_when_agents_die() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_on_unreachable_agents_do_not_become_late() {
     for unreachable in [&["a1"][..], &["a1", "a2"]] {
-        let mut fixture =
-            Fixture::new("kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms' }");
+        let mut fixture = Fixture::new(
+            "kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms', max_idle = '0s' }",
+        );
         let counted = "[window]\nsize = '10ms'\n[aggregate]\nkeys = ['sender']\nvalues = [{ function = 'count', as = 'all' }]";
         fixture.job = Job::from_toml_str(&format!("{}\n{counted}", fixture.job.as_toml())).unwrap();
         ["a1", "a2"].into_iter().for_each(|agent| fixture.start(agent));

@@ -222,6 +222,9 @@ impl Savepoint {
 
         extension.signature = self.stored_job().signature;
         extension.pinned_error = None;
+        // A savepoint has no dead letters.
+        extension.kept_late.release(|_| true);
+        extension.kept_late.store_bytes = None;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
         }

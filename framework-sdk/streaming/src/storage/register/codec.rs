@@ -18,10 +18,11 @@ pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 9] = [
+const SPILLABLE: [&str; 10] = [
     "/committed/position",
     "/plan/slots",
     "/plan/after",
+    "/watermark",
     "/files",
     "/planned_files",
     "/absent_columns",

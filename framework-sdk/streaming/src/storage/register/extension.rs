@@ -1,4 +1,4 @@
-//! The fields that formats 3 and 4 add to the register. They are stored beside those of [`Register`], a released struct
+//! The fields that formats 3 to 5 add to the register. They are stored beside those of [`Register`], a released struct
 //! that cannot grow.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,9 +7,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::StreamProblem;
 
-use super::{Absences, DriftFinding, EndOffsets, Register, WaitingOutput};
+use super::{
+    Absences, DriftFinding, DropWindow, EndOffsets, LateAccount, PlanStamp, Register, WaitingOutput,
+};
 use crate::language::job::{Input, Job, Revisions, Rules, Signature};
 use crate::language::value::CutColumns;
+use crate::operators::watermark::WatermarkTracker;
 use crate::storage::FileRef;
 use crate::storage::file_index::IndexSnapshot;
 use crate::storage::wal::endpoint::WalEndpoint;
@@ -32,6 +35,18 @@ pub(crate) struct RegisterExtension {
     /// The job has no watermark before the end of its input, so no record is late.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) holds_watermark: bool,
+    #[serde(skip_serializing_if = "WatermarkTracker::is_empty")]
+    pub(crate) watermark: WatermarkTracker,
+    /// The ID of the last request to reset the watermark that a driver has accepted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) watermark_reset: Option<String>,
+    /// `None` if a release made the last plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stamp: Option<PlanStamp>,
+    #[serde(skip_serializing_if = "LateAccount::is_empty")]
+    pub(crate) kept_late: LateAccount,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) drop_window: Option<DropWindow>,
     #[serde(skip_serializing_if = "EndOffsets::is_open")]
     pub(crate) end_offsets: EndOffsets,
     /// The keyed state has results that no batch has written, because the job writes only final rows.

@@ -17,6 +17,7 @@ mod store;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod waiting_output;
 
 pub use crate::storage::state::{Shard, StateRefs};
@@ -35,6 +36,7 @@ pub(crate) use resumption::{Resumption, StoredJob};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 pub(crate) use summary::RegisterSummary;
 use tepui_proto::stream_status;
+pub(crate) use timing::{DropCounts, DropWindow, LateAccount, PlanStamp};
 pub(crate) use waiting_output::WaitingOutput;
 
 /// Key of the register within the scope of the job's name.

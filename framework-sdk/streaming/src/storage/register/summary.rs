@@ -26,6 +26,7 @@ pub(crate) struct RegisterSummary {
     pub(crate) moved_batches: BTreeSet<u64>,
     pub(crate) rejections_counted: bool,
     pub(crate) realignment: Option<u64>,
+    pub(crate) watermark_reset: Option<String>,
     pub(crate) revisions: Revisions,
 }
 
@@ -33,6 +34,7 @@ pub(crate) struct RegisterSummary {
 #[serde(default)]
 pub(crate) struct CommitSummary {
     pub(crate) batch: u64,
+    pub(crate) watermark_ms: Option<i64>,
     pub(crate) state: StateRefs,
 }
 

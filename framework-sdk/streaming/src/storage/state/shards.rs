@@ -111,6 +111,22 @@ impl ShardedState {
         Ok(windows)
     }
 
+    /// See [`KeyedState::confirmed_ms`].
+    pub(crate) fn set_confirmed_time(&mut self, confirmed_ms: i64) {
+        self.memory.confirmed_ms = confirmed_ms;
+    }
+
+    /// Like [`Self::save`], but leaves no file with state that has ended, which an earlier watermark would revive.
+    pub(crate) fn rewrite(
+        &mut self,
+        disk: Disk,
+        batch: u64,
+        generation: u64,
+    ) -> Result<StateRefs, StateError> {
+        self.needs_new_bases = true;
+        self.save(disk, batch, generation)
+    }
+
     /// See [`KeyedState::expire`].
     pub(crate) fn expire(&mut self, watermark_ms: Option<i64>) {
         self.memory.expire(watermark_ms);

@@ -23,6 +23,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::storage::problems::Dismissal;
 use crate::storage::register;
 use crate::storage::{Disk, FileFault};
+use crate::tools::watermark::WatermarkReset;
 
 /// The batch interval of a job whose whole input is available at its start.
 const FINITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -141,6 +142,28 @@ impl LocalRun {
             }
         }
         Ok(false)
+    }
+
+    /// Like [`WatermarkReset::prepare`], for the job's local run.
+    ///
+    /// # Errors
+    /// If the job is running or has finished, or has no watermark after `to`.
+    pub fn prepare_reset(job: &Job, to: Option<&str>) -> anyhow::Result<WatermarkReset> {
+        let job = &job.for_local_run();
+        let stored = FileRegister::open(lock_dir(job)?)?;
+        let summary = register::RegisterSummary::parse(&stored.current().value).unwrap_or_default();
+        WatermarkReset::new(job, &summary, to)
+    }
+
+    /// Takes the watermark back, and reads no input.
+    ///
+    /// # Errors
+    /// Any error that stops the engine.
+    pub async fn reset_watermark(&self, reset: &WatermarkReset) -> Result<(), LocalRunError> {
+        let watermark_reset = Some(reset.request.clone());
+        Ok(self
+            .run_engine(DriverOptions { publish_only: true, watermark_reset, ..DriverOptions::default() })
+            .await?)
     }
 
     // Boxed, so that the engine is compiled in this crate and not in each caller.

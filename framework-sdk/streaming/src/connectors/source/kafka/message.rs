@@ -25,6 +25,8 @@ pub(crate) struct Message {
     key: Option<Bytes>,
     value: Option<Bytes>,
     schema_headers: Option<Box<SchemaHeaders>>,
+    /// Set for the first record of a received request: its sender, which is empty without a number.
+    pub(crate) begins_request_of: Option<Box<str>>,
 }
 
 impl From<ConsumerRecord> for Message {
@@ -36,6 +38,7 @@ impl From<ConsumerRecord> for Message {
             key: record.key,
             value: record.value,
             schema_headers: SchemaHeaders::find(&record.headers),
+            begins_request_of: None,
         }
     }
 }
@@ -48,7 +51,15 @@ impl Message {
 
     /// Returns a message that is in no topic.
     pub(crate) fn from_parts(key: Option<Bytes>, value: Option<Bytes>) -> Self {
-        Self { partition: 0, offset: 0, timestamp_ms: 0, key, value, schema_headers: None }
+        Self {
+            partition: 0,
+            offset: 0,
+            timestamp_ms: 0,
+            key,
+            value,
+            schema_headers: None,
+            begins_request_of: None,
+        }
     }
 
     pub(crate) fn value(&self) -> Option<&[u8]> {

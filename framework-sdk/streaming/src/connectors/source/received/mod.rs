@@ -43,8 +43,8 @@ pub(crate) use reader::WalRangeReader;
 
 const ENDED_PREFIX: &str = "ended/";
 const LOST_PREFIX: &str = "lost/";
-const SENDER_PREFIX: &str = "sender/";
-const UNSEEN_KEY: &str = "unseen/";
+pub(crate) const SENDER_PREFIX: &str = "sender/";
+pub(crate) const UNSEEN_KEY: &str = "unseen/";
 
 /// Returns whether a position entry is a WAL being read.
 fn is_log(name: &str) -> bool {

@@ -170,12 +170,18 @@ async fn read_in_pieces(client: &WalClient, endpoints: &[WalEndpoint], range: &R
 
 fn parse_records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {
     let mut messages = Vec::new();
+    let mut sender = None;
     for item in parse_lines(bytes) {
         let item = item
             .map_err(|error| SourceError::Changed { file: range.file.clone(), detail: error.to_string() })?;
-        if let WalLine::Record(record) = item {
-            let offset = record.as_ptr().addr() - bytes.as_ptr().addr();
-            messages.push(Message::from_line(range.start + offset as u64, bytes.slice_ref(record)));
+        match item {
+            WalLine::Block(header, _) => sender = Some(header.sender.unwrap_or_default().0.into_boxed_str()),
+            WalLine::Record(record) => {
+                let offset = record.as_ptr().addr() - bytes.as_ptr().addr();
+                let mut message = Message::from_line(range.start + offset as u64, bytes.slice_ref(record));
+                message.begins_request_of = sender.take();
+                messages.push(message);
+            }
         }
     }
     Ok(messages)

@@ -23,6 +23,8 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type};
 use crate::language::value::{Column, Type};
 
+const DEFAULT_MAX_LAG: Duration = Duration::from_secs(3600);
+const DEFAULT_MAX_LATE_BYTES: u64 = 64 << 20;
 const MAX_PARTITIONS: u64 = 1000;
 /// Per partition.
 const MAX_GENERATED_PER_SECOND: u64 = 1_000_000;
@@ -62,16 +64,25 @@ pub enum Input {
 pub struct EventTime {
     pub column: String,
     pub format: TimeFormat,
-    /// How far the watermark stays behind the highest event time seen.
+    /// How far the watermark stays behind the time that the input has reached.
     pub watermark_delay: Duration,
-    /// In a windowed job, a record further than this ahead of the wall clock is a bad record: it would make all others
-    /// late.
+    /// In a windowed job, a record further than this ahead of the wall clock is a bad record.
     pub max_ahead: Duration,
     /// The job file sets `watermark_delay`.
     pub has_watermark_delay: bool,
     /// How long the source may be without records before the watermark advances regardless.
     pub idle_timeout: Option<Duration>,
     pub on_late: OnLate,
+    /// The job file sets `on_late`.
+    pub has_on_late: bool,
+    /// Bounds the late records that a job without `on_late` keeps.
+    pub max_late_bytes: u64,
+    /// How long a file, partition or sender without records holds the watermark.
+    pub max_idle: Option<Duration>,
+    /// How far one may stay behind the others and still hold it.
+    pub max_lag: Duration,
+    /// The watermark may pass the wall clock.
+    pub allow_future: bool,
 }
 
 /// What happens to a record that arrives after its window has closed.
@@ -200,7 +211,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         directory::check_columns(section, dir, &columns);
     }
     for key in section.unread_keys() {
-        if matches!(key.as_str(), "on_late" | "watermark_delay" | "max_ahead") {
+        if matches!(key.as_str(), "on_late" | "watermark_delay" | "max_ahead" | "max_idle" | "max_lag") {
             section.reject(&key, &format!("unknown key; did you mean `source.event_time.{key}`?"));
         }
     }
@@ -305,6 +316,11 @@ fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
             has_watermark_delay: true,
             idle_timeout: None,
             on_late: OnLate::Drop,
+            has_on_late: true,
+            max_late_bytes: 0,
+            max_idle: None,
+            max_lag: DEFAULT_MAX_LAG,
+            allow_future: true,
         }),
         notation: Notation::default(),
         optional_columns: BTreeSet::new(),
@@ -347,10 +363,24 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
 
     let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
     let idle_timeout = section.duration("idle_timeout", Duration::from_millis(1), DAY * 366);
+    let has_on_late = section.has("on_late");
     let on_late = section.choice(
         "on_late",
         &[("drop", OnLate::Drop), ("dead_letter", OnLate::DeadLetter)],
         Some(OnLate::Drop),
     );
-    EventTime { column, format, watermark_delay, max_ahead, has_watermark_delay, idle_timeout, on_late }
+    EventTime {
+        column,
+        format,
+        watermark_delay,
+        max_ahead,
+        has_watermark_delay,
+        idle_timeout,
+        on_late,
+        has_on_late,
+        max_late_bytes: section.bytes("max_late_size", DEFAULT_MAX_LATE_BYTES, 0, 1 << 30),
+        max_idle: section.duration("max_idle", Duration::ZERO, DAY * 366),
+        max_lag: section.duration("max_lag", Duration::ZERO, DAY * 36_600).unwrap_or(DEFAULT_MAX_LAG),
+        allow_future: section.boolean("allow_future", false),
+    }
 }

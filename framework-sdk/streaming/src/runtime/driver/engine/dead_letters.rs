@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::Engine;
-use crate::language::job::{Job, OnBadRecord, OnLate};
+use crate::language::job::{Job, OnBadRecord};
 use crate::storage::FileFault;
 use crate::storage::dead_letters::{Compaction, DeadLetterIndex, INDEX_KEY};
 use crate::storage::register::{RegisterStore, StoreError};
@@ -93,8 +93,7 @@ impl DeadLetterKeeper {
     }
 
     fn is_due(&self, job: &Job, records: u64, now: Instant) -> bool {
-        let keeps_records = job.source.on_bad_record == OnBadRecord::DeadLetter
-            || job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter);
+        let keeps_records = job.source.on_bad_record == OnBadRecord::DeadLetter || job.keeps_late_records();
         let may_merge = keeps_records
             && job.checkpoint.is_in_cluster()
             && self.seen_records != Some(self.settled.records);

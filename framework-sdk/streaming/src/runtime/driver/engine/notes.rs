@@ -19,7 +19,9 @@ impl<S, X, P> Engine<S, X, P> {
         let files = self.enumerator.files();
         self.check_batch_hazards(extension);
 
-        let mut notes = Vec::from_iter(late_note(job, register.totals.dropped_late));
+        let mut notes =
+            Vec::from_iter(late_note(job, register.totals.dropped_late, extension.kept_late.lost));
+        notes.extend(self.describe_holder().filter(|_| !register.finished));
         notes.extend(drift::describe(&extension.drift));
         let absent = extension.absent_columns.iter().flatten().map(String::as_str);
         let required: Vec<_> = absent.filter(|name| !job.source.optional_columns.contains(*name)).collect();
@@ -78,23 +80,25 @@ impl<S, X, P> Engine<S, X, P> {
     }
 }
 
-fn late_note(job: &Job, late: u64) -> Option<String> {
+fn late_note(job: &Job, late: u64, lost: u64) -> Option<String> {
     let records = match late {
         0 => return None,
         1 => "1 late record is".to_owned(),
         _ => format!("{late} late records are"),
     };
-    let remedy = match job.source.event_time.as_ref()?.on_late {
+    let on_late = if job.keeps_late_records() { OnLate::DeadLetter } else { OnLate::Drop };
+    let remedy = match on_late {
         OnLate::Drop if job.source.finite => {
             "to count all records, run a new job without `source.event_time.watermark_delay`"
         }
         OnLate::DeadLetter if job.checkpoint.is_in_cluster() => "see `tepui stream dead-letters`",
         OnLate::DeadLetter => "see dead-letters/ in the checkpoint directory",
         OnLate::Drop => {
-            "in `source.event_time`, `on_late = \"dead_letter\"` keeps such records, and a new job with a longer \
+            "in `source.event_time`, `on_late = \"dead_letter\"` keeps such records, and a longer \
              `watermark_delay` waits for them"
         }
     };
     let verdict = if job.source.finite { "the result is incomplete: " } else { "" };
-    Some(format!("{verdict}{records} not in the result; {remedy}"))
+    let exception = if lost > 0 { format!(" ({lost} had no room to be kept)") } else { String::new() };
+    Some(format!("{verdict}{records} not in the result{exception}; {remedy}"))
 }

@@ -17,7 +17,7 @@ use crate::runtime::batch::{SlotFailure, SlotResult, plan_next};
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::storage::names;
-use crate::storage::register::{EndOffsets, Plan, Register, RegisterExtension, RegisterStore};
+use crate::storage::register::{EndOffsets, Plan, PlanStamp, Register, RegisterExtension, RegisterStore};
 
 /// Maximum number of times that one batch follows renamed files.
 const MAX_RELOCATIONS: u32 = 10;
@@ -63,6 +63,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         self.idle_watermark_ms = self.idle_watermark(&scan);
         scan.must_commit |= self.idle_watermark_ms.is_some();
+        scan.must_commit |= self.is_watermark_due(&scan);
         // A job that is no longer finite writes the rows that it has withheld, even if no input follows.
         scan.must_commit |= self.extension.withholds_rows && !self.setup.job.writes_final_rows();
         scan.must_commit |= self.has_due_files(Duration::ZERO);
@@ -128,12 +129,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.last_scan =
             Some(ScanSummary { has_backlog: scan.has_backlog, stall_reason: scan.stall_reason.clone() });
 
+        let stamp = self.time.stamp(&self.setup.job, scan);
+        Box::pin(self.refresh_late_account(&mut extension.kept_late)).await;
+
         let slots = self.count_slots(scan);
         let finite = self.setup.job.source.finite;
         let Some(plan) = plan_next(batch, scan, slots, finite, unix_time_ms().cast_signed()) else {
             return Ok(None);
         };
 
+        extension.stamp =
+            Some(PlanStamp { late_room: self.find_late_room(&plan, &extension.kept_late), ..stamp });
         if scan.fixes_end {
             extension.end_offsets = EndOffsets::Planned;
         }
@@ -166,7 +172,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return None;
         }
 
-        let clock_ms = (unix_time_ms() + millis(ahead)).cast_signed();
+        let clock_ms = self.time.read_settled_clock() + millis(ahead).cast_signed();
         let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(job, Some(clock_ms), false)?);
         if end_ms > self.register.committed.watermark_ms { end_ms } else { None }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Engine;
 use crate::connectors::source::Scan;
-use crate::language::job::{OnBadRecord, OnLate, Operator};
+use crate::language::job::{OnBadRecord, Operator};
 use crate::runtime::batch::schedule::has_frequent_batches;
 use crate::storage::register::{Plan, RegisterExtension};
 
@@ -45,11 +45,10 @@ impl<S, X, P> Engine<S, X, P> {
     /// name, and counts only if the commit lists it.
     pub(super) fn must_store_plan(&self, plan: &Plan, scan: &Scan) -> bool {
         let job = &self.setup.job;
-        let keeps_late =
-            job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter);
 
         // Dead letters precede the commit, so a repeated batch must have the same records.
-        let has_dead_letters = job.source.on_bad_record == OnBadRecord::DeadLetter || keeps_late;
+        let has_dead_letters =
+            job.source.on_bad_record == OnBadRecord::DeadLetter || job.keeps_late_records();
         // The first plan fixes where the job starts, and shows that the staged files are its own.
         let is_first = self.register.committed.batch == 0;
         let is_urgent = has_frequent_batches(job) && plan.records > 0 && !scan.has_backlog;

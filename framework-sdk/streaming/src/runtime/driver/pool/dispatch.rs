@@ -391,6 +391,8 @@ mod tests {
             bad: 0,
             max_event_ms: None,
             newest_ms: BTreeMap::new(),
+            recent_times: None,
+            kept_late: Default::default(),
             absent_columns: None,
             absences: Box::default(),
             cut_columns: Default::default(),

@@ -60,7 +60,8 @@ async fn a_receiver_accepts_records_again_once_its_notice_has_ended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_span_zones_and_windows_close_without_one_zone() {
-    let mut fixture = Fixture::new("kind = 'http'\nevent_time = { column = 'n', format = 'unix_ms' }");
+    let mut fixture =
+        Fixture::new("kind = 'http'\nevent_time = { column = 'n', format = 'unix_ms', max_idle = '0s' }");
     let counted = "[window]\nsize = '10ms'\n[aggregate]\nvalues = [{ function = 'count', as = 'all' }]";
     fixture.job = Job::from_toml_str(&format!("{}\n{counted}", fixture.job.as_toml())).unwrap();
     fixture.has_zones = true;

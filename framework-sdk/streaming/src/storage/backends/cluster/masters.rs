@@ -29,6 +29,11 @@ pub(super) trait CheckpointStore: Send + Sync {
     fn list_all(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {
         self.list(dir)
     }
+
+    /// Like [`Self::list`], but also returns the bound on the size of the store, if it is known.
+    fn list_with_bound(&self, dir: &str) -> Result<(Vec<String>, Option<u64>), CheckpointError> {
+        Ok((self.list(dir)?, None))
+    }
 }
 
 /// As whom a process uses a job's store.
@@ -93,10 +98,14 @@ impl CheckpointStore for MastersStore {
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {
+        Ok(self.list_with_bound(dir)?.0)
+    }
+
+    fn list_with_bound(&self, dir: &str) -> Result<(Vec<String>, Option<u64>), CheckpointError> {
         let client = self.open()?;
         let dir = dir.to_owned();
         let listing = call(async move { client.list(&dir).await })?;
-        Ok(listing.files.into_keys().collect())
+        Ok((listing.files.into_keys().collect(), listing.max_bytes))
     }
 
     fn list_all(&self, dir: &str) -> Result<Vec<String>, CheckpointError> {

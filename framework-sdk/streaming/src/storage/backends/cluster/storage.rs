@@ -139,6 +139,11 @@ impl ClusterStorage {
         self.request("list", dir, OnOutage::Fail, |store| store.list_all(dir_of(dir)))
     }
 
+    /// Lists `dir` without waiting for the store, and returns the bound on the store's size if it is known.
+    pub(crate) fn list_with_bound(&self, dir: &Path) -> Result<(Vec<String>, Option<u64>), FileFault> {
+        self.request("list", dir, OnOutage::Fail, |store| store.list_with_bound(dir_of(dir)))
+    }
+
     /// Writes a file that the job can do without, so it fails if the store is full or unavailable.
     pub(crate) fn try_write(&self, path: &Path, content: Vec<u8>) -> Result<(), FileFault> {
         let content = Bytes::from(content);

@@ -18,7 +18,9 @@ mod schemas;
 mod sinks;
 mod stale_publisher;
 mod stateful;
+mod timing;
 mod unnest;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::path::Path;

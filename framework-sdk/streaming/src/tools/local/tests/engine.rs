@@ -111,7 +111,8 @@ pub(super) fn write(path: &Path, body: &str) {
 async fn late_records_are_counted_and_dropped() {
     let fixture = Fixture::new();
     // The first batch reaches time 1000. The second has two out-of-order records, one in a window that is still open.
-    let body = records(0..9, |n| n * 10) + "9,k1,1000\n10,k0,899\n11,k0,995\n" + &records(12..20, |_| 1000);
+    let body =
+        records(0..9, |n| 910 + n * 10) + "9,k1,1000\n10,k0,899\n11,k0,995\n" + &records(12..20, |_| 1000);
     write(&fixture.input("a.csv"), &body);
     let register = fixture.run_to_end(&[]).await.unwrap();
     assert_eq!((register.totals.records, register.totals.dropped_late), (20, 1));
@@ -276,7 +277,7 @@ async fn state_is_compacted_and_survives_a_restart() {
         .await
         .unwrap_err();
     let stored = fixture.stored_register().await;
-    assert_eq!(stored["format"], 4);
+    assert_eq!(stored["format"], 5);
     assert_eq!(stored["committed"]["state"]["shards"].as_array().unwrap().len(), 8);
     fixture.run_to_end(&long[..1]).await.unwrap();
     let sum = |parity: i64| (0..300).filter(|n| n % 2 == parity).sum::<i64>();

@@ -211,7 +211,7 @@ async fn a_released_position_keeps_its_rules_until_a_job_without_state_adopts_th
     // The register has only a hash, but shows that there is no state.
     fixture.run_until(&[WITH_SHOP, TENS], Point::Published, 2).await;
     let stored = fixture.stored().await;
-    assert_eq!((&stored["format"], &stored["rules"]), (&4.into(), &"v2".into()));
+    assert_eq!((&stored["format"], &stored["rules"]), (&5.into(), &"v2".into()));
     assert!(stored["notes"].to_string().contains("`rules = 4`"), "{}", stored["notes"]);
 
     fixture.finish(&[WITH_SHOP, TENS, "rules = 3"]).await.unwrap();

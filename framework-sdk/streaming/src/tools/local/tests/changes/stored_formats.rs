@@ -1,8 +1,9 @@
-//! The fixtures of register format 4, savepoint format 4, state formats 3 and 4, and the waiting rows of rolled files.
+//! The fixtures of register and savepoint formats 4 and 5, state formats 3 and 4, and the waiting rows of rolled files.
 //!
 //! One is a job after three of its six batches: one window is closed and waits for its file, and the next is open. The
 //! second has the panes of hopping windows after two of its three batches, some of whose windows have closed. The third
 //! has committed a batch whose output is embedded in the register, and has published none of it.
+//! The fourth, in format 5, has a file that lags and holds the watermark, an unconfirmed outlier and a late record.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,9 +17,10 @@ use crate::storage::backends::cluster::memory::MemoryStore;
 use crate::tools::local::run_generation;
 use crate::tools::local::tests::webhook::{prepare_job, serve_during};
 
-const ROLLED_WINDOWS: &str = "rolled-windows";
-const PANES: &str = "panes";
-const EMBEDDED_OUTPUT: &str = "embedded-output";
+const ROLLED_WINDOWS: &str = "stream-register-4/rolled-windows";
+const PANES: &str = "stream-register-4/panes";
+const EMBEDDED_OUTPUT: &str = "stream-register-4/embedded-output";
+const PRODUCERS: &str = "stream-register-5/producers";
 const REGISTER_FILE: &str = "register.json";
 
 const JOB: &str = "source.event_time = { column = 'n', format = 'unix_ms', watermark_delay = '0s' }
@@ -39,7 +41,7 @@ const HOPPING: &str = "source.event_time = { column = 'n', format = 'unix_ms', w
 /// Cargo also sets the variable at run time, so an executable can use another checkout than its own.
 fn locate_fixture(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    Path::new(&package).join("../..").join("tests/fixtures/stream-register-4").join(name)
+    Path::new(&package).join("../..").join("tests/fixtures").join(name)
 }
 
 fn copy_tree(from: &Path, to: &Path) {
@@ -214,4 +216,87 @@ async fn record_embedded_output() {
 
     assert!(!locate_fixture(EMBEDDED_OUTPUT).exists(), "a recorded fixture never changes");
     copy_tree(fixture.dir.path(), &locate_fixture(EMBEDDED_OUTPUT));
+}
+
+const LIVE_COUNTS: &str = "source.finite = false
+    source.columns = [{ name = 'n', type = 'int' }, { name = 'price', type = 'decimal(18,8)' }]
+    aggregate.keys = ['price']
+    source.event_time = { column = 'n', format = 'unix_ms', max_idle = '1m' }
+    batch = { interval_ms = 1000, max_records = 100 }
+    window.size = '10ms'
+    aggregate.values = [{ function = 'count', as = 'count' }]
+    checkpoint.shards = 1";
+
+fn append_numbers(fixture: &Fixture, name: &str, numbers: impl IntoIterator<Item = i64>) {
+    let path = fixture.dir.path().join("in").join(name);
+    let mut text = fs::read_to_string(&path).unwrap_or_else(|_| "n,shop,price\n".to_owned());
+    text.extend(numbers.into_iter().map(|n| format!("{n},{name},0.00000001\n")));
+    fs::write(path, text).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_producers_still_hold_the_watermark_in_a_register_and_in_a_savepoint() {
+    for from_savepoint in [false, true] {
+        let fixture = open_fixture(PRODUCERS);
+        let mut job = vec![LIVE_COUNTS];
+        let mut options = DriverOptions::default();
+        let mut batch = 1;
+        if from_savepoint {
+            job.push("name = 'second'\nsink.path = 'out2'\ncheckpoint.path = 'state2'");
+            options.savepoint = Some(fixture.dir.path().join("savepoint"));
+        } else {
+            let stored = fs::read(fixture.dir.path().join(REGISTER_FILE)).unwrap();
+            fixture.register.writer(fixture.register.next_generation()).cas(0, stored).await.unwrap();
+            batch += fixture.stored().await["committed"]["batch"].as_u64().unwrap();
+        }
+
+        append_numbers(&fixture, "a.csv", 60..70);
+        append_numbers(&fixture, "b.csv", 35..45);
+        fixture.run_with(&job, options, Some((Point::Published, batch))).await.unwrap_err();
+        assert_eq!(fixture.stored().await["committed"]["watermark_ms"], 44);
+
+        job.push("source.finite = true");
+        assert_eq!(fixture.finish(&job).await.unwrap().totals.dropped_late, 1);
+        let output = fixture.output(if from_savepoint { "out2" } else { "out" });
+        let counts: Vec<u64> =
+            output.split(' ').filter_map(|row| row.rsplit(',').next()?.parse().ok()).collect();
+        let published = if from_savepoint { 3 } else { 0 };
+        assert_eq!(counts, [20, 20, 20, 20, 15, 10, 10, 1][published..]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "writes a fixture into the source tree"]
+async fn record_producers() {
+    let fixture = Fixture::new();
+    fs::remove_file(fixture.dir.path().join("in/a.csv")).unwrap();
+    append_numbers(&fixture, "a.csv", 0..30);
+    append_numbers(&fixture, "b.csv", 0..15);
+    let feeding = async {
+        tokio::time::sleep(Duration::from_millis(40_500)).await;
+        append_numbers(&fixture, "a.csv", 30..40);
+        append_numbers(&fixture, "b.csv", 15..25);
+
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        append_numbers(&fixture, "a.csv", (40..60).chain([86_400_000]));
+        append_numbers(&fixture, "b.csv", [0].into_iter().chain(25..35));
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    };
+    tokio::select! {
+        ended = Box::pin(fixture.finish(&[LIVE_COUNTS])) => panic!("{ended:?}"),
+        () = feeding => {}
+    }
+
+    let stored = fixture.stored().await;
+    assert_eq!(stored["committed"]["watermark_ms"], 34);
+    assert!(stored["kept_late"]["entries"][0].is_object(), "{stored}");
+    fs::write(fixture.dir.path().join(REGISTER_FILE), fixture.read_register().await.unwrap()).unwrap();
+
+    let dir = fixture.dir.path().join("savepoint");
+    take(&fixture.job(&[LIVE_COUNTS]), &dir, Duration::ZERO, async || fixture.read_register().await)
+        .await
+        .unwrap();
+
+    assert!(!locate_fixture(PRODUCERS).exists(), "a recorded fixture never changes");
+    copy_tree(fixture.dir.path(), &locate_fixture(PRODUCERS));
 }

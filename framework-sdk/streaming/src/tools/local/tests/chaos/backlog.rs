@@ -29,7 +29,8 @@ fn count_output(fixture: &Fixture) -> i64 {
 /// Runs an unbounded job until it has published `batch`, and returns its watermark.
 async fn run_until(fixture: &Fixture, batch: u64) -> i64 {
     let probe = FnProbe::new(move |point, at| (point, at) == (Point::Published, batch));
-    let stopped = fixture.run(&[("source.finite", false.into())], probe).await;
+    let changes = [("source.finite", false.into()), ("source.event_time.max_idle", "0s".into())];
+    let stopped = fixture.run(&changes, probe).await;
     assert!(matches!(stopped, Err(EngineError::Stopped(_))), "{stopped:?}");
 
     let register = fixture.stored_register().await;

@@ -129,7 +129,12 @@ async fn frequent_batches_after_the_first_take_one_write_unless_they_may_have_de
             }
             (point, batch) == (Point::Published, 3)
         });
-        fixture.run(&[("source.finite", false.into()), (key, policy.into())], probe).await.unwrap_err();
+        let changes = [
+            ("source.finite", false.into()),
+            ("source.event_time.on_late", "drop".into()),
+            (key, policy.into()),
+        ];
+        fixture.run(&changes, probe).await.unwrap_err();
 
         // The first write is the claim.
         let (stored, version) = read(&fixture.register).await;

@@ -1,7 +1,7 @@
 //! Crash tests of deduplication, running aggregates, calendar windows and late dead letters, over unsorted input.
 //!
 //! The reference keeps every record and computes each row from scratch. The batch size is fixed per seed, so that it
-//! knows each watermark; the numbers of slots and shards change with every driver.
+//! can ask the tracker for each watermark; the numbers of slots and shards change with every driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,6 +15,7 @@ use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_with_faults
 use crate::language::job::{Job, Rules};
 use crate::language::time::format_rfc3339_ms;
 use crate::language::value::Value;
+use crate::operators::watermark::{BatchContext, RecentTimes, WatermarkPolicy, WatermarkTracker};
 use crate::storage::register::RegisterStore;
 use crate::testing::seeds;
 use crate::tools::local::published_files;
@@ -87,6 +88,7 @@ struct Outcome {
     duplicates: u64,
 }
 
+#[derive(Clone)]
 struct Workload {
     grouping: Grouping,
     deduplicates: bool,
@@ -167,31 +169,50 @@ impl Workload {
             }
     }
 
-    fn expected(&self) -> Outcome {
+    fn expected(&self, policy: &WatermarkPolicy) -> Outcome {
+        let mut tracker = WatermarkTracker::default();
+        let context =
+            BatchContext { clock_ms: i64::MAX, unread: [("", None)].into(), ..BatchContext::default() };
         let (mut outcome, mut kept, mut watermark) = (Outcome::default(), Vec::new(), i64::MIN);
         for batch in self.records.chunks(self.batch_records) {
             let mut updated = BTreeSet::new();
+            let mut times = RecentTimes::default();
             for record in batch {
-                let is_same =
-                    |(r, _): &(Record, i64)| r.id == record.id && (r.hour - record.hour).abs() < WITHIN_HOURS;
+                let is_same = |(r, _): &(Record, i64)| {
+                    r.id.is_some() && r.id == record.id && (r.hour - record.hour).abs() < WITHIN_HOURS
+                };
                 if self.is_late(record.hour, watermark) {
                     outcome.late.push(record.line());
-                } else if self.deduplicates && kept.iter().any(is_same) {
+                    continue;
+                }
+
+                times.counted_ms.push(record.hour * 3_600_000);
+                if self.open_windows(record.hour, watermark) != self.open_windows(record.hour, i64::MIN) {
+                    outcome.late.push(record.line());
+                }
+                if self.deduplicates && kept.iter().any(is_same) {
                     outcome.duplicates += 1;
                 } else {
                     kept.push((*record, watermark));
                     updated.insert(record.key);
                 }
             }
-            watermark = batch.iter().map(|record| record.hour - DELAY_HOURS).fold(watermark, i64::max);
+            tracker.observe(&[times], policy, &context);
+            let confirmed = tracker.latest_ms().unwrap() / 3_600_000;
+            watermark = confirmed - DELAY_HOURS;
             let gap = match self.grouping {
                 Grouping::Running => i64::MAX,
                 Grouping::Expiring => GAP_HOURS,
                 _ => continue,
             };
-            outcome
-                .rows
-                .extend(updated.iter().map(|key| summarize(split_runs(&kept, *key, gap).pop().unwrap())));
+            // A run that begins with a jump counts only while it is updated.
+            let is_current =
+                |run: &Vec<Record>| run.iter().any(|r| r.hour <= confirmed || r.seq >= batch[0].seq);
+            for key in updated {
+                outcome
+                    .rows
+                    .push(summarize(split_runs(&kept, key, gap).into_iter().rfind(is_current).unwrap()));
+            }
         }
         match self.grouping {
             Grouping::None => outcome.rows.extend(kept.iter().map(|(record, _)| record.line())),
@@ -247,7 +268,10 @@ async fn run_seed(seed: u64) -> (u64, SeedReport) {
     let stored = register.writer(0).get().await.unwrap().unwrap().value;
     let stored: serde_json::Value = serde_json::from_slice(&stored).unwrap();
     let total = |name: &str| stored["totals"][name].as_u64().unwrap();
-    let (mut found, expected) = (read_outcome(root, total("filtered")), workload.expected());
+    let policy =
+        WatermarkPolicy::new(&Workload { deduplicates: true, ..workload.clone() }.job(&mut rng, root))
+            .unwrap();
+    let (mut found, expected) = (read_outcome(root, total("filtered")), workload.expected(&policy));
     if workload.grouping == Grouping::Sessions {
         found.rows.sort();
     }

@@ -1,0 +1,102 @@
+//! Time recorder: collects the last event times of each producer in a slot, at the cost of one store per record.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::estimate::{RECENT_RECORDS, append_recent};
+
+/// A slot reports this many producers, so that its result fits in a frame. A batch has no more files.
+const MAX_REPORTED_PRODUCERS: usize = 1024;
+
+/// The last event times that a slot has read from one producer in one split.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecentTimes {
+    pub(crate) split: String,
+    /// Empty for requests without a number. `None` outside of WALs, and for a request that began before the slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sender: Option<String>,
+    /// Those of the records that were neither filtered nor late, in input order.
+    pub(crate) counted_ms: Vec<i64>,
+    /// That of the last record, even if it was.
+    pub(crate) last_ms: Option<i64>,
+}
+
+impl RecentTimes {
+    /// Stands in for the report of an older executor, which has only the latest time.
+    pub(crate) fn from_latest(split: &str, latest_ms: i64) -> Self {
+        let counted_ms = vec![latest_ms; RECENT_RECORDS];
+        Self { split: split.to_owned(), sender: None, counted_ms, last_ms: Some(latest_ms) }
+    }
+
+    pub(super) fn append(&mut self, later: &Self) {
+        append_recent(&mut self.counted_ms, &later.counted_ms);
+        self.last_ms = later.last_ms.or(self.last_ms);
+    }
+}
+
+/// Records *runs*: consecutive records of one producer.
+#[derive(Default)]
+pub(crate) struct TimeRecorder {
+    ring: [i64; RECENT_RECORDS],
+    counted: usize,
+    last_ms: Option<i64>,
+    sender: Option<String>,
+    runs: usize,
+    /// By split and sender, with the number of the last run.
+    ended: BTreeMap<(String, Option<String>), (usize, RecentTimes)>,
+}
+
+impl TimeRecorder {
+    /// Notes that a record was read.
+    #[inline]
+    pub(crate) fn see(&mut self, event_ms: Option<i64>) {
+        self.last_ms = event_ms;
+    }
+
+    /// Notes that a record has reached the keyed state.
+    #[inline]
+    pub(crate) fn count(&mut self, event_ms: i64) {
+        self.ring[self.counted % RECENT_RECORDS] = event_ms;
+        self.counted += 1;
+    }
+
+    /// Attributes the next records of a WAL to `sender`.
+    pub(crate) fn begin_request(&mut self, wal: &str, sender: &str) {
+        if self.sender.as_deref() != Some(sender) {
+            self.end_run(wal);
+            self.sender = Some(sender.to_owned());
+        }
+    }
+
+    /// Call it after each range.
+    pub(crate) fn end_run(&mut self, split: &str) {
+        let sender = self.sender.take();
+        let last_ms = self.last_ms.take();
+        let counted = std::mem::take(&mut self.counted);
+        if sender.is_none() && last_ms.is_none() && counted == 0 {
+            return;
+        }
+
+        let recent = counted.saturating_sub(RECENT_RECORDS)..counted;
+        let counted_ms = recent.map(|number| self.ring[number % RECENT_RECORDS]).collect();
+        let (run, times) = self.ended.entry((split.to_owned(), sender)).or_default();
+        times.append(&RecentTimes { counted_ms, last_ms, ..RecentTimes::default() });
+
+        self.runs += 1;
+        *run = self.runs;
+    }
+
+    /// Returns the producers in the order of their last records. Of too many, it keeps those furthest behind.
+    pub(crate) fn finish(self) -> Vec<RecentTimes> {
+        let mut ended = Vec::from_iter(self.ended);
+        ended.sort_by_key(|(_, (_, times))| times.last_ms);
+        ended.truncate(MAX_REPORTED_PRODUCERS);
+
+        ended.sort_by_key(|(_, (run, _))| *run);
+        ended
+            .into_iter()
+            .map(|((split, sender), (_, times))| RecentTimes { split, sender, ..times })
+            .collect()
+    }
+}

@@ -1,0 +1,414 @@
+//! Watermark tracker: the active producers and their times. Event time has come as far as the earliest *hold*.
+//!
+//! | Holder | Holds at | Until |
+//! |---|---|---|
+//! | A split with unread input | the time that it has reached | it is read |
+//! | A producer | its confirmed time | it is idle, or has a slow clock |
+//! | The arrival of a producer | the job's time before it | a grace period ends, as others may be about to arrive |
+//!
+//! A producer's last record may be filtered, or a jump. If no counted record follows within the grace period, its time
+//! becomes a *claim*. A claim closes open windows, but moves the watermark no further than their ends.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::estimate::TimeEstimate;
+use super::{MAX_CLOCK_SKEW_MS, ProducerKind, RecentTimes, WatermarkPolicy};
+
+/// Beyond this number, the producers that are furthest ahead are forgotten.
+const MAX_PRODUCERS: usize = 4096;
+/// Arrivals are merged so that a grace period has about this many.
+const ARRIVALS_PER_GRACE: i64 = 8;
+/// A replay reads so fast that waiting for a new or finished file would fill the memory with open windows. So while
+/// there is a backlog, these waits also end after this many records.
+const MAX_WAITING_RECORDS: u64 = 1_000_000;
+/// A producer is catching up if its time advances this many times as fast as real time.
+const CATCH_UP_FACTOR: i64 = 2;
+
+/// What the plan and the position say about a batch.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BatchContext<'a> {
+    pub(crate) clock_ms: i64,
+    /// *Running time*: for how long drivers have watched an available source. No outage makes a producer idle.
+    pub(crate) running_ms: i64,
+    pub(crate) has_backlog: bool,
+    /// The number of records before the batch.
+    pub(crate) records: u64,
+    /// The committed watermark.
+    pub(crate) watermark_ms: Option<i64>,
+    /// The number of entries in the position.
+    pub(crate) splits: usize,
+    /// The splits with unread input after the batch, and the times at which they hold the watermark.
+    pub(crate) unread: BTreeMap<&'a str, Option<i64>>,
+}
+
+/// How far event time has come. The watermark delay is not subtracted yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EventProgress {
+    /// The watermark follows this time.
+    pub(crate) reached_ms: Option<i64>,
+    /// Open windows close as if it followed this one.
+    pub(crate) closing_ms: Option<i64>,
+    pub(crate) holder: Option<Holder>,
+    /// The slowest of the producers that are no longer waited for.
+    pub(crate) slow_producer: Option<String>,
+}
+
+/// What keeps the watermark from following the latest record, by the name of a split or producer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Holder {
+    Backlog(String),
+    Producer(String),
+    Arrival(String),
+}
+
+/// Fields that end in `_at` are running times.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WatermarkTracker {
+    /// The latest time of all producers. It also judges those that have only one record.
+    latest: TimeEstimate,
+    /// The latest claim of the producers that have become idle since the last counted record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claimed_ms: Option<i64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    producers: BTreeMap<String, Producer>,
+    /// Oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    arrivals: Vec<Arrival>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<Lag>,
+    /// The last sender in each WAL with unread input, whose request may continue.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    open_requests: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Producer {
+    time: TimeEstimate,
+    /// See [`RecentTimes::last_ms`].
+    last_ms: i64,
+    arrived_at: i64,
+    seen_at: i64,
+    counted_at: i64,
+    /// The job's records when it was last seen.
+    records: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Arrival {
+    producer: String,
+    held_ms: Option<i64>,
+    first_at: i64,
+    last_at: i64,
+    records: u64,
+}
+
+/// Since when some producer has been more than `max_lag` behind without catching up, and its time then. It is not kept
+/// per producer, because a host with a slow clock may write a new file each time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Lag {
+    began_at: i64,
+    time_ms: i64,
+}
+
+impl WatermarkTracker {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the latest confirmed time of any producer.
+    pub(crate) fn latest_ms(&self) -> Option<i64> {
+        self.latest.confirmed_ms
+    }
+
+    /// Takes the reports of a batch's slots, in input order. Returns the confirmed time in each of their splits.
+    pub(crate) fn observe(
+        &mut self,
+        reports: &[RecentTimes],
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) -> BTreeMap<String, i64> {
+        let names: Vec<String> = reports.iter().map(|report| self.identify(report, policy)).collect();
+        self.open_requests.retain(|wal, _| batch.unread.contains_key(wal.as_str()));
+
+        let mut merged: BTreeMap<&String, RecentTimes> = BTreeMap::new();
+        for (name, report) in names.iter().zip(reports) {
+            merged.entry(name).or_default().append(report);
+        }
+
+        let earlier_ms = self.latest_ms();
+        let producers = &mut self.producers;
+        let mut newcomer = None;
+        let mut votes = Vec::new();
+        for (name, times) in merged {
+            let Some(last_ms) = times.last_ms.or(times.counted_ms.last().copied()) else { continue };
+            let is_known = producers.get(name).is_some_and(|known| !known.has_been_away(policy, batch));
+            if !is_known && !name.is_empty() {
+                newcomer = Some(name);
+            }
+
+            let producer = producers.entry(name.clone()).or_insert_with(|| Producer::new(batch.running_ms));
+            producer.observe(&times.counted_ms, last_ms, policy, batch);
+            votes.extend(times.counted_ms.last().map(|time| producer.time.confirmed_ms.unwrap_or(*time)));
+        }
+
+        let confirmed_ms = producers.values().filter_map(|producer| producer.time.confirmed_ms).max();
+        self.latest.confirm(confirmed_ms, batch.running_ms);
+        self.latest.observe(&votes, policy, batch);
+
+        let mut split_times = BTreeMap::new();
+        for (name, report) in names.iter().zip(reports) {
+            let confirmed_ms = producers.get(name).and_then(|producer| producer.find_confirmed(&self.latest));
+            let confirmed = report.counted_ms.iter().copied().filter(|time| Some(*time) <= confirmed_ms);
+            if let Some(time_ms) = confirmed.max() {
+                let known_ms = split_times.entry(report.split.clone()).or_insert(time_ms);
+                *known_ms = time_ms.max(*known_ms);
+            }
+        }
+
+        self.forget_idle(!votes.is_empty(), policy, batch);
+        self.update_arrivals(newcomer, earlier_ms, policy, batch);
+        self.update_lag(policy, batch);
+        split_times
+    }
+
+    /// Returns how far event time has come. Between batches, it says what a batch without records would commit.
+    pub(crate) fn find_progress(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> EventProgress {
+        let mut active = self.list_active(policy, batch);
+        let passed = self.count_slow(&active, policy, batch);
+        let slow_producer = active[..passed].first().map(|(_, name)| (*name).to_owned());
+        active.drain(..passed);
+
+        let unread = batch.unread.iter().filter(|(split, _)| !self.is_keeping_up(split, policy, batch));
+        let backlog = unread.min_by_key(|(_, time_ms)| **time_ms);
+        let arrival = self.arrivals.iter().find(|arrival| arrival.is_waiting(policy, batch));
+        let holds = [
+            backlog.map(|(split, time_ms)| (*time_ms, Holder::Backlog((*split).to_owned()))),
+            active.first().map(|(time_ms, name)| (Some(*time_ms), Holder::Producer((*name).to_owned()))),
+            arrival.map(|arrival| (arrival.held_ms, Holder::Arrival(arrival.producer.clone()))),
+        ];
+        let hold = holds.into_iter().flatten().min_by_key(|(time_ms, _)| *time_ms);
+
+        let ceiling_ms = Some(policy.find_ceiling(batch.clock_ms));
+        let latest_ms = self.latest_ms().min(ceiling_ms);
+        let claims = self.producers.values().map(|producer| producer.find_claim(policy, batch));
+        let claimed_ms = claims.fold(latest_ms.max(self.claimed_ms), Ord::max).min(ceiling_ms);
+
+        let Some((held_ms, holder)) = hold else {
+            // The producer that was ahead may have been wrong, and the others may return.
+            let reached_ms = if policy.idle_ms == 0 { latest_ms } else { None };
+            return EventProgress { reached_ms, closing_ms: claimed_ms, holder: None, slow_producer };
+        };
+        EventProgress {
+            reached_ms: held_ms.min(latest_ms),
+            closing_ms: held_ms.min(claimed_ms),
+            holder: (held_ms < claimed_ms).then_some(holder),
+            slow_producer,
+        }
+    }
+
+    /// Returns the name of a report's producer.
+    fn identify(&mut self, report: &RecentTimes, policy: &WatermarkPolicy) -> String {
+        if policy.kind != ProducerKind::Sender {
+            return report.split.clone();
+        }
+
+        if let Some(sender) = &report.sender {
+            self.open_requests.insert(report.split.clone(), sender.clone());
+        }
+        self.open_requests.get(&report.split).cloned().unwrap_or_default()
+    }
+
+    fn forget_idle(&mut self, has_counted: bool, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
+        if has_counted {
+            self.claimed_ms = None;
+        }
+
+        self.producers.retain(|name, producer| {
+            let stays = producer.is_active(policy, batch) || batch.unread.contains_key(name.as_str());
+            if !stays && (!has_counted || producer.seen_at == batch.running_ms) {
+                self.claimed_ms = self.claimed_ms.max(producer.find_claim(policy, batch));
+            }
+            stays
+        });
+
+        if self.producers.len() > MAX_PRODUCERS {
+            let mut producers = Vec::from_iter(std::mem::take(&mut self.producers));
+            producers.sort_by_key(|(_, producer)| producer.find_hold(policy, batch));
+            self.producers.extend(producers.into_iter().take(MAX_PRODUCERS));
+        }
+    }
+
+    fn update_arrivals(
+        &mut self,
+        newcomer: Option<&String>,
+        held_ms: Option<i64>,
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) {
+        let now = batch.running_ms;
+        match (newcomer, self.arrivals.last_mut()) {
+            (None, _) => {}
+            (Some(_), Some(last)) if now - last.first_at < policy.grace_ms / ARRIVALS_PER_GRACE => {
+                last.last_at = now;
+            }
+            (Some(name), _) => self.arrivals.push(Arrival {
+                producer: name.clone(),
+                held_ms,
+                first_at: now,
+                last_at: now,
+                records: batch.records,
+            }),
+        }
+
+        // Only the partitions of a topic are known in advance.
+        let is_complete = policy.kind == ProducerKind::Partition && self.producers.len() >= batch.splits;
+        self.arrivals.retain(|arrival| !is_complete && arrival.is_waiting(policy, batch));
+    }
+
+    fn update_lag(&mut self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
+        let active = self.list_active(policy, batch);
+        let lagging = &active[..self.count_lagging(&active, policy, batch)];
+        let slowest_ms =
+            lagging.iter().map(|(time_ms, _)| *time_ms).find(|time| !is_left_behind(*time, policy, batch));
+        let Some(time_ms) = slowest_ms else {
+            self.lag = None;
+            return;
+        };
+
+        let is_catching_up = |lag: Lag| {
+            let elapsed_ms = policy.idle_ms.max(batch.running_ms - lag.began_at);
+            time_ms.saturating_sub(lag.time_ms) > elapsed_ms.saturating_mul(CATCH_UP_FACTOR)
+        };
+        if self.lag.is_none_or(is_catching_up) {
+            self.lag = Some(Lag { began_at: batch.running_ms, time_ms });
+        }
+    }
+
+    /// Returns the holds of the active producers, earliest first.
+    fn list_active(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> Vec<(i64, &str)> {
+        let active = self.producers.iter().filter(|(_, producer)| producer.is_active(policy, batch));
+        let mut holds: Vec<_> =
+            active.map(|(name, producer)| (producer.find_hold(policy, batch), name.as_str())).collect();
+        holds.sort_unstable();
+        holds
+    }
+
+    /// Returns how many of the first active producers are not waited for.
+    fn count_slow(
+        &self,
+        active: &[(i64, &str)],
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) -> usize {
+        let left_behind = active.partition_point(|(time_ms, _)| is_left_behind(*time_ms, policy, batch));
+
+        // A producer with a wrong date and no further records is idle before this wait ends.
+        let has_waited = self.lag.is_some_and(|lag| batch.running_ms - lag.began_at > policy.idle_ms);
+        if has_waited { left_behind.max(self.count_lagging(active, policy, batch)) } else { left_behind }
+    }
+
+    /// Returns how many producers are more than `max_lag` behind half of all, or behind one with the right time.
+    fn count_lagging(
+        &self,
+        active: &[(i64, &str)],
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) -> usize {
+        // Neither a fast clock nor filtered records show that another clock is slow.
+        let limit_ms = policy.find_ceiling(batch.clock_ms).saturating_add(MAX_CLOCK_SKEW_MS);
+        let producers = active.iter().filter_map(|(_, name)| self.producers.get(*name));
+        let witnesses = producers.filter(|producer| producer.last_ms <= limit_ms);
+        let mut times_ms: Vec<i64> =
+            witnesses.filter_map(|producer| producer.find_confirmed(&self.latest)).collect();
+        times_ms.sort_unstable();
+        let Some(latest_ms) = times_ms.last() else { return 0 };
+
+        let agrees_with_clock = batch.clock_ms.saturating_sub(*latest_ms) <= policy.max_lag_ms;
+        let reference_ms = if agrees_with_clock { *latest_ms } else { times_ms[times_ms.len() / 2] };
+        active.partition_point(|(time_ms, _)| time_ms.saturating_add(policy.max_lag_ms) < reference_ms)
+    }
+
+    /// A partition whose transactions overlap always has unread input. While it delivers, it holds as a producer.
+    fn is_keeping_up(&self, split: &str, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        if policy.kind != ProducerKind::Partition || batch.has_backlog || policy.idle_ms == 0 {
+            return false;
+        }
+        self.producers.get(split).is_some_and(|producer| producer.seen_at == batch.running_ms)
+    }
+}
+
+impl Producer {
+    fn new(running_ms: i64) -> Self {
+        Self { arrived_at: running_ms, counted_at: running_ms, ..Self::default() }
+    }
+
+    fn observe(
+        &mut self,
+        counted_ms: &[i64],
+        last_ms: i64,
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) {
+        self.time.observe(counted_ms, policy, batch);
+        self.last_ms = last_ms;
+        self.seen_at = batch.running_ms;
+        self.records = batch.records;
+        if !counted_ms.is_empty() {
+            self.counted_at = batch.running_ms;
+        }
+    }
+
+    fn has_been_away(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        batch.running_ms - self.seen_at > policy.idle_ms.saturating_add(policy.interval_ms)
+    }
+
+    fn is_active(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        let silent_ms = batch.running_ms - self.seen_at;
+        match policy.kind {
+            ProducerKind::File if has_replayed_past(self.records, batch) => false,
+            // Most files never grow.
+            ProducerKind::File if self.seen_at == self.arrived_at => silent_ms < policy.grace_ms,
+            _ => silent_ms < policy.idle_ms,
+        }
+    }
+
+    /// Returns its confirmed time. A producer's only record is confirmed by the `latest` time of all.
+    fn find_confirmed(&self, latest: &TimeEstimate) -> Option<i64> {
+        self.time.confirmed_ms.or_else(|| self.time.find_pending(latest.confirmed_ms?))
+    }
+
+    fn find_hold(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> i64 {
+        let own_ms = self.time.confirmed_ms.or_else(|| self.time.find_pending(self.last_ms));
+        own_ms.max(self.find_claim(policy, batch)).unwrap_or(self.last_ms)
+    }
+
+    fn find_claim(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> Option<i64> {
+        let ceiling_ms = policy.find_ceiling(batch.clock_ms);
+        let is_quiet = batch.running_ms - self.counted_at >= policy.grace_ms;
+        if policy.is_finite || !is_quiet || self.last_ms > ceiling_ms {
+            return None;
+        }
+
+        // The last record need not be the latest.
+        let limit_ms = self.last_ms.saturating_add(policy.delay_ms).min(ceiling_ms);
+        self.time.find_pending(limit_ms).max(Some(self.last_ms))
+    }
+}
+
+impl Arrival {
+    fn is_waiting(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        batch.running_ms - self.last_at < policy.grace_ms && !has_replayed_past(self.records, batch)
+    }
+}
+
+fn has_replayed_past(records: u64, batch: &BatchContext<'_>) -> bool {
+    batch.has_backlog && batch.records.saturating_sub(records) > MAX_WAITING_RECORDS
+}
+
+/// Returns whether the watermark is too far ahead of a producer to pause for it.
+fn is_left_behind(time_ms: i64, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+    Some(time_ms.saturating_add(policy.max_lag_ms)) < batch.watermark_ms
+}

@@ -1,0 +1,300 @@
+//! The engine's part in the watermark: reads the clocks for each plan, asks the [`WatermarkTracker`] for each commit,
+//! and takes the watermark back on request.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tepui_std_ext::clock::unix_time_ms;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{Engine, SlotExecutor, blocking, millis};
+use crate::connectors::source::Scan;
+use crate::connectors::source::alignment::aligns_splits;
+use crate::connectors::source::received::{SENDER_PREFIX, UNSEEN_KEY};
+use crate::language::job::{Input, Job, OnBadRecord};
+use crate::language::time::format_rfc3339_ms;
+use crate::operators::watermark::{
+    BatchContext, EventProgress, Holder, MAX_CLOCK_SKEW_MS, RecentTimes, WatermarkPolicy, WatermarkTracker,
+};
+use crate::operators::watermark_ms;
+use crate::runtime::batch::{self, SlotResult};
+use crate::runtime::clock::{SteadyClock, StepFilter};
+use crate::runtime::driver::EngineError;
+use crate::runtime::probe::Probe;
+use crate::storage::position::Position;
+use crate::storage::problems::ProblemKind;
+use crate::storage::register::{Plan, PlanStamp, RegisterExtension, RegisterStore};
+
+const WATERMARK_AHEAD: ProblemKind = ProblemKind("watermark_ahead");
+/// If scans are further apart than the batch interval and this, the driver was not watching its source.
+const MAX_SCAN_DELAY: Duration = Duration::from_secs(2);
+
+/// The clocks of one driver, and its last view of event time.
+pub(super) struct JobTime {
+    steady: SteadyClock,
+    steps: StepFilter,
+    /// See [`BatchContext::running_ms`].
+    running: Duration,
+    scanned_at: Instant,
+    pub(super) progress: EventProgress,
+}
+
+impl JobTime {
+    pub(super) fn start(reached_ms: Option<i64>, running_ms: i64) -> Self {
+        let steady = SteadyClock::start(reached_ms);
+        Self {
+            steady,
+            steps: StepFilter::new(unix_time_ms().cast_signed(), steady.now_ms()),
+            running: Duration::from_millis(running_ms.unsigned_abs()),
+            scanned_at: Instant::now(),
+            progress: EventProgress::default(),
+        }
+    }
+
+    /// Returns the wall-clock time, without a recent step forward.
+    pub(super) fn read_settled_clock(&self) -> i64 {
+        self.steps.apply(unix_time_ms().cast_signed(), self.steady.now_ms())
+    }
+
+    /// Reads the clocks after a scan.
+    pub(super) fn stamp(&mut self, job: &Job, scan: &Scan) -> PlanStamp {
+        self.steps.observe(unix_time_ms().cast_signed(), self.steady.now_ms());
+
+        let elapsed = self.scanned_at.elapsed();
+        self.scanned_at += elapsed;
+        if scan.stall_reason.is_none() {
+            self.running += elapsed.min(job.batch.interval + MAX_SCAN_DELAY);
+        }
+
+        PlanStamp {
+            steady_ms: self.steady.now_ms(),
+            running_ms: millis(self.running).cast_signed(),
+            has_backlog: scan.has_backlog,
+            late_room: 0,
+        }
+    }
+}
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Continues the clocks of the previous driver.
+    pub(super) fn resume_time(&mut self) {
+        let reached_ms = match &self.setup.job.source.event_time {
+            None => {
+                self.register.committed.watermark_ms.max(self.extension.stamp.map(|stamp| stamp.steady_ms))
+            }
+            Some(time) if time.allow_future => None,
+            Some(_) => self.extension.watermark.latest_ms(),
+        };
+        self.time = JobTime::start(reached_ms, self.extension.stamp.unwrap_or_default().running_ms);
+    }
+
+    /// Returns the steady time for the slots of `plan`. With event time, it only decides what is too far ahead.
+    pub(super) fn find_steady_time(&self, plan: &Plan) -> i64 {
+        let source = &self.setup.job.source;
+        let planned_ms = self.extension.stamp.map_or(plan.batch_time_ms, |stamp| stamp.steady_ms);
+        if source.event_time.is_none() || source.on_bad_record != OnBadRecord::Fail {
+            return planned_ms;
+        }
+
+        // An attempt that finds such a record fails and leaves no result, so the next one may use a better clock.
+        match source.input {
+            // A receiver has checked each record before it acknowledged it.
+            Input::Received(_) => i64::MAX,
+            _ => planned_ms.max(self.time.steady.now_ms()),
+        }
+    }
+
+    /// Returns the watermark to commit with `results`, and replaces their latest times by the confirmed ones.
+    pub(super) fn advance_watermark(
+        &mut self,
+        plan: &Plan,
+        results: &mut [SlotResult],
+        tracker: &mut WatermarkTracker,
+    ) -> Option<i64> {
+        let job = &self.setup.job;
+        let Some(policy) = WatermarkPolicy::new(job) else {
+            let latest_ms = results.iter().filter_map(|result| result.max_event_ms).max();
+            let allows_future = job.source.event_time.as_ref().is_some_and(|time| time.allow_future);
+            let reached_ms = if allows_future { latest_ms } else { latest_ms.min(Some(plan.batch_time_ms)) };
+            return self.find_watermark(
+                &EventProgress { reached_ms, ..EventProgress::default() },
+                plan.end_of_input,
+            );
+        };
+
+        results.sort_by_key(|result| result.slot);
+        let reports: Vec<_> = results.iter_mut().flat_map(|result| take_reports(plan, result)).collect();
+        let stamp = self.extension.stamp.unwrap_or_default();
+        let planned = self.register.planned_position();
+        let split_times =
+            tracker.observe(&reports, &policy, &self.build_context(&planned, plan.batch_time_ms, stamp));
+        if let Some(first) = results.first_mut().filter(|_| waits_for_backlog(job)) {
+            first.newest_ms = split_times;
+        }
+
+        let position = batch::position_after(&self.register, results);
+        self.time.progress =
+            tracker.find_progress(&policy, &self.build_context(&position, plan.batch_time_ms, stamp));
+        if let Some(shards) = &mut self.shards {
+            shards.set_confirmed_time(tracker.latest_ms().unwrap_or(i64::MAX));
+        }
+        self.find_watermark(&self.time.progress, plan.end_of_input)
+    }
+
+    /// Returns whether a wait has ended, so that a batch without records would advance the watermark.
+    pub(super) fn is_watermark_due(&mut self, scan: &Scan) -> bool {
+        let Some(policy) = WatermarkPolicy::new(&self.setup.job) else { return false };
+        let clock_ms = unix_time_ms().cast_signed();
+        self.report_watermark_ahead(policy.find_ceiling(clock_ms));
+        if scan.chunks.iter().any(|chunk| !chunk.ends.is_empty()) {
+            return false;
+        }
+
+        let stamp = self.time.stamp(&self.setup.job, scan);
+        let context = self.build_context(&self.register.committed.position, clock_ms, stamp);
+        self.time.progress = self.extension.watermark.find_progress(&policy, &context);
+        self.find_watermark(&self.time.progress, false) > self.register.committed.watermark_ms
+    }
+
+    /// Returns the note on what holds the watermark.
+    pub(super) fn describe_holder(&self) -> Option<String> {
+        let policy = WatermarkPolicy::new(&self.setup.job).filter(|_| !self.extension.holds_watermark)?;
+        let holder = match self.time.progress.holder.as_ref()? {
+            Holder::Backlog(split) if split == UNSEEN_KEY => {
+                "received records that are unreachable".to_owned()
+            }
+            Holder::Backlog(split) => format!("the unread input of {split}"),
+            Holder::Producer(name) => format!("{}, which is furthest behind", policy.describe(name)),
+            Holder::Arrival(name) => format!("input that may follow the new {}", policy.describe(name)),
+        };
+        Some(format!("the watermark waits for {holder}"))
+    }
+
+    fn build_context<'p>(&self, position: &'p Position, clock_ms: i64, stamp: PlanStamp) -> BatchContext<'p> {
+        let waits = waits_for_backlog(&self.setup.job);
+        let mut unread = BTreeMap::new();
+        for (split, at) in position.iter().filter(|(_, at)| !at.done) {
+            unread.insert(split.as_str(), if waits { at.event_ms } else { Some(i64::MAX) });
+        }
+
+        BatchContext {
+            clock_ms,
+            running_ms: stamp.running_ms,
+            has_backlog: stamp.has_backlog,
+            records: self.register.totals.records,
+            watermark_ms: self.register.committed.watermark_ms,
+            splits: position.len(),
+            unread,
+        }
+    }
+
+    fn find_watermark(&self, progress: &EventProgress, end_of_input: bool) -> Option<i64> {
+        let job = &self.setup.job;
+        let committed_ms = self.register.committed.watermark_ms.max(self.idle_watermark_ms);
+        if self.extension.holds_watermark && !end_of_input {
+            return committed_ms;
+        }
+
+        let reached_ms = watermark_ms(job, progress.reached_ms, end_of_input).max(committed_ms);
+        match (watermark_ms(job, progress.closing_ms, false), &self.shards) {
+            (Some(closing_ms), Some(shards)) if Some(closing_ms) > reached_ms => {
+                shards.latest_window_end(closing_ms).max(reached_ms)
+            }
+            _ => reached_ms,
+        }
+    }
+
+    fn report_watermark_ahead(&self, ceiling_ms: i64) {
+        let limit_ms = ceiling_ms.saturating_add(MAX_CLOCK_SKEW_MS);
+        let Some(watermark_ms) = self.register.committed.watermark_ms.filter(|at| *at > limit_ms) else {
+            self.stalls.problems().clear(WATERMARK_AHEAD);
+            return;
+        };
+
+        let message =
+            format!("the watermark, {}, is ahead of the driver's clock", format_rfc3339_ms(watermark_ms));
+        let remedy = format!(
+            "if that clock is right, current records are late: run {}, or set `source.event_time.allow_future` if \
+             the times are meant to be in the future",
+            self.describe_reset_command()
+        );
+        self.stalls.problems().raise(WATERMARK_AHEAD, &message, &remedy);
+    }
+
+    pub(super) fn describe_reset_command(&self) -> String {
+        match self.setup.address {
+            Some(_) => format!("`tepui stream reset-watermark {}`", self.setup.job.name),
+            None => "`tepui stream reset-watermark --local FILE`".to_owned(),
+        }
+    }
+}
+
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    /// Takes the watermark back with one write, if an operator has asked for that and no earlier driver has done it.
+    /// Call it before the state is loaded.
+    pub(super) async fn reset_watermark(&mut self) -> Result<(), EngineError> {
+        let Some(request) = self.setup.options.watermark_reset.clone() else { return Ok(()) };
+        if self.extension.watermark_reset.as_ref() == Some(&request.id) || self.register.finished {
+            return Ok(());
+        }
+
+        let mut register = self.register.clone();
+        let disk = self.setup.disk;
+        let generation = self.setup.generation;
+        let batch = register.committed.batch + 1;
+        self.load_state().await?;
+        if let Some(mut shards) = self.shards.take() {
+            register.committed.state = blocking(move || shards.rewrite(disk, batch, generation)).await??;
+        }
+
+        let to_ms = request.to_ms.min(register.committed.watermark_ms);
+        register.committed.watermark_ms = to_ms;
+        register.committed.max_event_ms = to_ms;
+        let has_senders = matches!(self.setup.job.source.input, Input::Received(_));
+        let planned = register.plan.iter_mut().flat_map(|plan| &mut plan.after);
+        for (name, at) in register.committed.position.iter_mut().chain(planned) {
+            // The entry of a sender has the wall-clock time of its last request instead.
+            if !(has_senders && name.starts_with(SENDER_PREFIX)) {
+                at.event_ms = at.event_ms.min(to_ms);
+            }
+        }
+
+        let mut extension = RegisterExtension {
+            watermark: WatermarkTracker::default(),
+            watermark_reset: Some(request.id),
+            drop_window: None,
+            ..self.extension.clone()
+        };
+        if register.plan.is_some() {
+            // Its slots may have written dead letters for records that are no longer late.
+            extension.revisions.insert(batch, generation);
+        }
+
+        self.stalls.problems().clear(WATERMARK_AHEAD);
+        self.stalls.problems().clear(super::drops::LATE_RECORDS);
+        self.write_extended(register, extension).await?;
+        self.setup.job.revisions = self.extension.revisions.clone();
+        info!(to_ms, "watermark reset");
+        Ok(())
+    }
+}
+
+/// A job that reads files in the order of their paths has no entries for those that wait.
+fn waits_for_backlog(job: &Job) -> bool {
+    !matches!(job.source.input, Input::Files(_)) || aligns_splits(job)
+}
+
+fn take_reports(plan: &Plan, result: &mut SlotResult) -> Vec<RecentTimes> {
+    let mut newest_ms = std::mem::take(&mut result.newest_ms);
+    if let Some(reports) = result.recent_times.take() {
+        return reports;
+    }
+
+    // The executor is of a release, which does not always tell the splits apart.
+    if newest_ms.is_empty() {
+        let last = plan.slots.get(result.slot as usize).and_then(|ranges| ranges.last());
+        newest_ms.extend(last.map(|range| range.file.clone()).zip(result.max_event_ms));
+    }
+    newest_ms.iter().map(|(split, latest_ms)| RecentTimes::from_latest(split, *latest_ms)).collect()
+}

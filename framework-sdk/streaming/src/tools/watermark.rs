@@ -1,0 +1,112 @@
+//! An operator's request to take a job's watermark back, and what it means for the job's output.
+
+use anyhow::Context;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
+
+use crate::language::job::{Job, Window};
+use crate::language::time::{format_rfc3339_ms, parse_rfc3339_ms};
+use crate::runtime::environment::{self, ResetRequest};
+use crate::storage::register::{REGISTER_KEY, RegisterSummary};
+
+/// A reset that has been checked against the job's position.
+#[derive(Clone, Debug)]
+pub struct WatermarkReset {
+    job: Job,
+    from_ms: i64,
+    pub(crate) request: ResetRequest,
+}
+
+impl WatermarkReset {
+    /// Prepares the reset of a submitted job. `to` is in RFC 3339. Without it, the next records set the watermark.
+    ///
+    /// # Errors
+    /// If the job has finished or has no watermark after `to`, or no leading master responds.
+    pub async fn prepare(client: &Client, job: &Job, to: Option<&str>) -> anyhow::Result<Self> {
+        Self::new(job, &read_register(client, &job.name).await?, to)
+    }
+
+    pub(crate) fn new(job: &Job, register: &RegisterSummary, to: Option<&str>) -> anyhow::Result<Self> {
+        let name = &job.name;
+        anyhow::ensure!(job.uses_watermark(), "no result of {name} depends on a watermark of event time");
+        anyhow::ensure!(!register.finished, "{name} has read all its input; run it again as a new job");
+        let from_ms = register.committed.watermark_ms;
+        let from_ms = from_ms.with_context(|| format!("{name} has no watermark, so no record is late"))?;
+
+        let parse = |text: &str| {
+            parse_rfc3339_ms(text)
+                .with_context(|| format!("{text:?} is not a time like 2026-03-01T12:00:00Z"))
+        };
+        let to_ms = to.map(parse).transpose()?;
+        anyhow::ensure!(
+            to_ms < Some(from_ms),
+            "the watermark of {name} is {}; choose an earlier time",
+            format_rfc3339_ms(from_ms)
+        );
+
+        let request = ResetRequest { id: uuid::Uuid::new_v4().to_string(), to_ms };
+        Ok(Self { job: job.clone(), from_ms, request })
+    }
+
+    /// Returns what the reset does, and what that means for output that is already written.
+    pub fn list_effects(&self) -> Vec<String> {
+        let job = &self.job;
+        let from = format_rfc3339_ms(self.from_ms);
+        let (target, span) = match self.request.to_ms.map(format_rfc3339_ms) {
+            Some(to) => (to.clone(), format!("after {to} and by {from}")),
+            None => ("the time of its next records".to_owned(), format!("by {from}")),
+        };
+        let mut effects = vec![format!("the watermark of {} goes back from {from} to {target}", job.name)];
+
+        match job.aggregate.as_ref().map(|aggregate| aggregate.window) {
+            None | Some(Window::Running { expire_after_ms: None }) => {}
+            Some(Window::Running { .. }) => {
+                effects.push("keys that have expired start again from zero".to_owned())
+            }
+            Some(_) => effects.extend([
+                format!(
+                    "windows that end {span} open again; the rows already written for them are not withdrawn"
+                ),
+                "such a window can be written a second time, with only part of its records".to_owned(),
+                "a sink with a `key` then replaces the first row by the second, and any other sink has both"
+                    .to_owned(),
+            ]),
+        }
+        if job.deduplicate.is_some() {
+            effects.push("keys that the deduplication has forgotten can pass once more".to_owned());
+        }
+
+        effects.push(
+            "records that were late are not read again; those that were kept are dead letters".to_owned(),
+        );
+        effects
+    }
+
+    /// Makes the next driver with this specification reset the watermark, once.
+    pub fn add_to(&self, spec: &mut DriverSpec) {
+        let request = serde_json::to_string(&self.request).expect("plain data always serializes to JSON");
+        environment::set(spec.command.get_or_insert_default(), environment::WATERMARK_RESET, request);
+    }
+
+    /// Returns whether a driver has reset the watermark.
+    ///
+    /// # Errors
+    /// If no leading master responds.
+    pub async fn is_applied(&self, client: &Client) -> anyhow::Result<bool> {
+        Ok(read_register(client, &self.job.name).await?.watermark_reset.as_ref() == Some(&self.request.id))
+    }
+}
+
+/// Keeps a request that a driver has accepted. It has no further effect, but an unchanged job would differ without it.
+pub(super) async fn inherit_reset(client: &Client, spec: &mut DriverSpec, text: &str) -> anyhow::Result<()> {
+    let accepted = read_register(client, spec.name()).await?.watermark_reset;
+    if serde_json::from_str::<ResetRequest>(text).is_ok_and(|request| Some(request.id) == accepted) {
+        environment::set(spec.command.get_or_insert_default(), environment::WATERMARK_RESET, text.to_owned());
+    }
+    Ok(())
+}
+
+async fn read_register(client: &Client, name: &str) -> anyhow::Result<RegisterSummary> {
+    let stored = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
+    Ok(RegisterSummary::parse(stored.value()).unwrap_or_default())
+}
