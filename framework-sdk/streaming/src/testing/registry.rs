@@ -31,6 +31,8 @@ pub(crate) struct RegistryState {
     /// The status of all responses.
     pub(crate) outage: Option<StatusCode>,
     pub(crate) requests: usize,
+    /// The decoded path and query of each request.
+    pub(crate) targets: Vec<String>,
 }
 
 impl MockRegistry {
@@ -171,6 +173,7 @@ async fn respond(
 ) -> (StatusCode, String) {
     let mut state = state.lock().unwrap();
     state.requests += 1;
+    state.targets.push(percent_decode_str(&uri.to_string()).decode_utf8_lossy().into_owned());
     let authorization = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap());
     if state.authorization.as_deref() != authorization {
         return (StatusCode::UNAUTHORIZED, String::new());

@@ -1,22 +1,15 @@
 //! Avro reader: compiles a schema into a graph of types, and decodes the binary encoding with it.
 //!
-//! `apache-avro` parses and validates schemas. Its decoder is not used: its limits hold for the whole process and not
-//! for a message, and it rejects a message for an invalid value in a field that the job does not read.
+//! `apache-avro` is not used. It refuses names and defaults that other writers accept, its limits hold for the whole
+//! process and not for a message, and it rejects a message for an invalid value in a field that the job does not read.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+mod compiler;
 
-use apache_avro::schema::{InnerDecimalSchema, RecordSchema, Schema, UuidSchema};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use super::client::SchemaTexts;
-use super::datum::{Budget, ByteReader, Datum, Member};
-use super::error::{PayloadError, SchemaError};
+use super::datum::{Budget, ByteReader, Datum, Member, TYPE_MEMBER};
+use super::error::PayloadError;
 use crate::language::job::SemanticType;
-
-/// Attributes of a field that carry what the library would reject or drop.
-const DEFAULT_ATTRIBUTE: &str = "tepui.default";
-const CONNECT_ATTRIBUTE: &str = "tepui.connect";
 
 /// The index of a type in its schema.
 pub(super) type TypeIndex = usize;
@@ -28,6 +21,10 @@ pub(super) struct AvroSchema {
 }
 
 pub(super) struct AvroType {
+    /// The full name of a record, enum or fixed type. Otherwise, such as `long` or `array`.
+    pub(super) name: String,
+    /// It is a union whose records would look alike as JSON.
+    names_records: bool,
     pub(super) shape: Shape,
     pub(super) meaning: Option<SemanticType>,
     /// The number of digits of a decimal.
@@ -60,23 +57,15 @@ pub(super) struct AvroField {
 }
 
 impl AvroSchema {
-    pub(super) fn compile(texts: &SchemaTexts) -> Result<Self, SchemaError> {
-        // As the fields of one record, the references are parsed in order. The library's own list has none.
-        let mut fields = Vec::new();
-        for text in texts.references.iter().map(|(_, text)| text).chain([&texts.text]) {
-            let schema: Value = serde_json::from_str(text)?;
-            fields.push(json!({ "name": format!("f{}", fields.len()), "type": schema }));
-        }
-        let mut all = json!({ "type": "record", "name": "tepui_references", "fields": fields });
-        prepare(&mut all);
+    /// Returns the type of a payload. If the schema is a union, that is the payload's branch.
+    pub(super) fn find_type(&self, payload: &[u8]) -> Result<TypeIndex, PayloadError> {
+        select_branch(&self.types, self.root, &mut ByteReader(payload))
+    }
 
-        let mut compiler = Compiler::default();
-        let all = compiler.add(&Schema::parse(all)?, None)?;
-        let root = match &compiler.types[all].shape {
-            Shape::Record(fields) => fields.last().map_or(all, |field| field.kind),
-            _ => all,
-        };
-        Ok(Self { types: compiler.types, root })
+    /// Returns the branches of a union except null, or else the type itself.
+    pub(super) fn list_branches(&self, index: TypeIndex) -> Vec<TypeIndex> {
+        let Shape::Union(branches) = &self.types[index].shape else { return vec![index] };
+        branches.iter().copied().filter(|branch| !matches!(self.types[*branch].shape, Shape::Null)).collect()
     }
 
     pub(super) fn decode<'a>(&'a self, payload: &'a [u8]) -> Result<Datum<'a>, PayloadError> {
@@ -90,147 +79,16 @@ impl AvroSchema {
     }
 }
 
-/// Adapts a schema to the library, and returns the name and scale that Kafka Connect gives to its primitives.
-///
-/// The library drops the attributes of primitives, so these move to the enclosing field. It also rejects defaults that
-/// registries accept, and copies a named type for each of its aliases, which a reader of columns does not need.
-fn prepare(schema: &mut Value) -> Option<Value> {
-    let attributes = match schema {
-        Value::Array(branches) => return branches.iter_mut().filter_map(prepare).reduce(|first, _| first),
-        Value::Object(attributes) => attributes,
-        _ => return None,
-    };
-    for name in ["aliases", "doc", "default"] {
-        attributes.remove(name);
+fn select_branch(
+    types: &[AvroType],
+    mut index: TypeIndex,
+    input: &mut ByteReader<'_>,
+) -> Result<TypeIndex, PayloadError> {
+    while let Shape::Union(branches) = &types[index].shape {
+        index =
+            *branches.get(input.read_size()?).ok_or(PayloadError::Invalid("a union has no such branch"))?;
     }
-
-    if let Some(Value::Array(fields)) = attributes.get_mut("fields") {
-        fields.iter_mut().filter_map(Value::as_object_mut).for_each(prepare_field);
-        return None;
-    }
-
-    let mut connect = None;
-    for name in ["type", "items", "values"] {
-        connect = connect.or(attributes.get_mut(name).and_then(prepare));
-    }
-    let scale = attributes.get("connect.parameters").map(|parameters| &parameters["scale"]);
-    connect.or_else(|| attributes.get("connect.name").map(|name| json!([name, scale])))
-}
-
-fn prepare_field(field: &mut Map<String, Value>) {
-    field.remove("doc");
-    if let Some(default) = field.remove("default") {
-        field.insert(DEFAULT_ATTRIBUTE.to_owned(), default);
-    }
-    if let Some(connect) = field.get_mut("type").and_then(prepare) {
-        field.insert(CONNECT_ATTRIBUTE.to_owned(), connect);
-    }
-}
-
-#[derive(Default)]
-struct Compiler {
-    types: Vec<AvroType>,
-    named: BTreeMap<String, TypeIndex>,
-}
-
-impl Compiler {
-    /// Adds a type. `connect` is the meaning of its primitives in Kafka Connect.
-    fn add(&mut self, schema: &Schema, connect: Option<SemanticType>) -> Result<TypeIndex, SchemaError> {
-        if let Schema::Ref { name } = schema {
-            return self
-                .named
-                .get(&name.fullname(None))
-                .copied()
-                .ok_or(SchemaError::Invalid("a type is undefined"));
-        }
-
-        // A recursive type refers to itself before it is complete.
-        let index = self.types.len();
-        self.types.push(AvroType { shape: Shape::Null, meaning: None, precision: None });
-        if let Some(name) = schema.name() {
-            self.named.insert(name.fullname(None), index);
-        }
-
-        let (shape, meaning) = match schema {
-            Schema::Array(array) => (Shape::Array(self.add(&array.items, connect)?), None),
-            Schema::Map(map) => (Shape::Map(self.add(&map.types, connect)?), None),
-            Schema::Union(union) => {
-                let branches = union.variants().iter().map(|branch| self.add(branch, connect));
-                (Shape::Union(branches.collect::<Result<_, _>>()?), None)
-            }
-            Schema::Record(record) => {
-                let is_decimal = record.name.fullname(None) == "io.debezium.data.VariableScaleDecimal";
-                (self.add_fields(record)?, is_decimal.then_some(SemanticType::VariableDecimal))
-            }
-            Schema::Enum(symbols) => (Shape::Enum(symbols.symbols.clone()), None),
-            scalar => {
-                let (shape, meaning) = describe_scalar(scalar);
-                (shape, meaning.or(connect))
-            }
-        };
-        let precision = match schema {
-            Schema::Decimal(decimal) => i32::try_from(decimal.precision.get()).ok(),
-            _ => None,
-        };
-        self.types[index] = AvroType { shape, meaning, precision };
-        Ok(index)
-    }
-
-    fn add_fields(&mut self, record: &RecordSchema) -> Result<Shape, SchemaError> {
-        let mut fields = Vec::new();
-        for field in &record.fields {
-            let connect = field.custom_attributes.get(CONNECT_ATTRIBUTE);
-            let connect =
-                connect.and_then(|found| SemanticType::from_connect(found[0].as_str()?, found[1].as_str()));
-            fields.push(AvroField {
-                name: field.name.clone(),
-                aliases: field.aliases.clone(),
-                default: field.custom_attributes.get(DEFAULT_ATTRIBUTE).cloned(),
-                kind: self.add(&field.schema, connect)?,
-            });
-        }
-        Ok(Shape::Record(fields))
-    }
-}
-
-fn describe_scalar(schema: &Schema) -> (Shape, Option<SemanticType>) {
-    match schema {
-        Schema::Boolean => (Shape::Boolean, None),
-        Schema::Int => (Shape::Int, None),
-        Schema::Long => (Shape::Long, None),
-        Schema::Float => (Shape::Float, None),
-        Schema::Double => (Shape::Double, None),
-        Schema::Bytes => (Shape::Bytes, None),
-        Schema::String | Schema::Uuid(UuidSchema::String) => (Shape::String, None),
-        Schema::Fixed(fixed) => (Shape::Fixed(fixed.size), None),
-        Schema::Decimal(decimal) => {
-            let shape = match &decimal.inner {
-                InnerDecimalSchema::Bytes => Shape::Bytes,
-                InnerDecimalSchema::Fixed(fixed) => Shape::Fixed(fixed.size),
-            };
-            (shape, Some(SemanticType::Decimal(i32::try_from(decimal.scale).unwrap_or(i32::MAX))))
-        }
-        Schema::BigDecimal => (Shape::Bytes, Some(SemanticType::BigDecimal)),
-        Schema::Uuid(UuidSchema::Bytes) => (Shape::Bytes, Some(SemanticType::Uuid)),
-        Schema::Uuid(UuidSchema::Fixed(fixed)) => (Shape::Fixed(fixed.size), Some(SemanticType::Uuid)),
-        Schema::Duration(fixed) => (Shape::Fixed(fixed.size), Some(SemanticType::CalendarDuration)),
-        Schema::Date => (Shape::Int, Some(SemanticType::Date)),
-        Schema::TimeMillis => (Shape::Int, Some(SemanticType::TimeOfDay(3))),
-        Schema::TimeMicros => (Shape::Long, Some(SemanticType::TimeOfDay(6))),
-        Schema::TimestampMillis => (Shape::Long, Some(SemanticType::Timestamp(3))),
-        Schema::TimestampMicros => (Shape::Long, Some(SemanticType::Timestamp(6))),
-        Schema::TimestampNanos => (Shape::Long, Some(SemanticType::Timestamp(9))),
-        Schema::LocalTimestampMillis => (Shape::Long, Some(SemanticType::LocalTimestamp(3))),
-        Schema::LocalTimestampMicros => (Shape::Long, Some(SemanticType::LocalTimestamp(6))),
-        Schema::LocalTimestampNanos => (Shape::Long, Some(SemanticType::LocalTimestamp(9))),
-        Schema::Null
-        | Schema::Array(_)
-        | Schema::Map(_)
-        | Schema::Union(_)
-        | Schema::Record(_)
-        | Schema::Enum(_)
-        | Schema::Ref { .. } => (Shape::Null, None),
-    }
+    Ok(index)
 }
 
 struct Decoder<'a> {
@@ -241,12 +99,13 @@ struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     fn read(&mut self, index: TypeIndex, depth: usize) -> Result<Datum<'a>, PayloadError> {
+        self.read_typed(index, depth).map(|(datum, _)| datum)
+    }
+
+    /// Returns a value, and the name of its type.
+    fn read_typed(&mut self, index: TypeIndex, depth: usize) -> Result<(Datum<'a>, &'a str), PayloadError> {
         let types = self.types;
-        let mut kind = &types[index];
-        while let Shape::Union(branches) = &kind.shape {
-            let branch = branches.get(self.input.read_size()?);
-            kind = &types[*branch.ok_or(PayloadError::Invalid("a union has no such branch"))?];
-        }
+        let kind = &types[select_branch(types, index, &mut self.input)?];
         self.budget.take(1, depth)?;
 
         let datum = match &kind.shape {
@@ -258,25 +117,27 @@ impl<'a> Decoder<'a> {
             Shape::Map(values) => {
                 let mut entries = Vec::new();
                 self.read_blocks(&mut |decoder| {
-                    entries.push(Member::new(decoder.read_string()?, decoder.read(*values, depth + 1)?));
+                    let key = decoder.read_string()?;
+                    let (value, type_name) = decoder.read_typed(*values, depth + 1)?;
+                    entries.push(Member { type_name, ..Member::new(key, value) });
                     Ok(())
                 })?;
                 Datum::Map(entries)
             }
             Shape::Record(fields) => {
                 let mut members = Vec::with_capacity(fields.len());
+                if types[index].names_records {
+                    members.push(Member::new(TYPE_MEMBER, Datum::Text(kind.name.as_str().into())));
+                }
                 for AvroField { name, aliases, kind, .. } in fields {
-                    members.push(Member {
-                        name: Cow::Borrowed(name),
-                        aliases,
-                        value: self.read(*kind, depth + 1)?,
-                    });
+                    let (value, type_name) = self.read_typed(*kind, depth + 1)?;
+                    members.push(Member { name: name.into(), aliases, number: 0, type_name, value });
                 }
                 Datum::Record(members)
             }
             scalar => self.read_scalar(scalar)?,
         };
-        Ok(datum.with_meaning(kind.meaning))
+        Ok((datum.with_meaning(kind.meaning), &kind.name))
     }
 
     fn read_scalar(&mut self, shape: &'a Shape) -> Result<Datum<'a>, PayloadError> {

@@ -77,7 +77,9 @@ async fn find_id(
 ) -> Result<u32, PublishError> {
     let stop = |message: String| PublishError::permanent(setting, message);
     Box::pin(client.find_id(subject, schema, output.registers)).await.map_err(|error| match error {
-        RegistryError::Unavailable(reason) => PublishError::Transient(format!("schema registry: {reason}")),
+        RegistryError::Unavailable(reason) | RegistryError::Refused(reason) => {
+            PublishError::Transient(format!("schema registry: {reason}"))
+        }
         RegistryError::NotFound(reason) => stop(format!(
             "subject `{subject}` lacks the schema of the output; register the schema that `tepui stream plan` shows, \
              or set `sink.auto_register = true` ({reason})"

@@ -17,7 +17,7 @@ use super::framing::{Frame, MessagePart, SchemaId};
 use super::json;
 use super::protobuf::ProtobufSchema;
 use crate::connectors::kafka::ClientRuntime;
-use crate::language::job::{MessageDecoding, MessageFormat};
+use crate::language::job::{Correction, MessageDecoding, MessageFormat, Rules};
 
 const MAX_CACHED_SCHEMAS: usize = 1000;
 /// Limit of the texts of the cached schemas. Compiled, they take a few times as much.
@@ -27,19 +27,11 @@ const MAX_CACHED_BYTES: usize = 4 << 20;
 pub(super) enum Schema {
     Avro(AvroSchema),
     Protobuf(ProtobufSchema),
-    /// Only `stream init` reads it.
+    /// It does not affect decoding.
     Json(serde_json::Value),
 }
 
 impl Schema {
-    pub(super) fn compile(texts: &SchemaTexts) -> Result<Self, SchemaError> {
-        Ok(match texts.format {
-            MessageFormat::Avro => Self::Avro(AvroSchema::compile(texts)?),
-            MessageFormat::Protobuf => Self::Protobuf(ProtobufSchema::compile(texts)?),
-            _ => Self::Json(serde_json::from_str(&texts.text)?),
-        })
-    }
-
     pub(super) fn format(&self) -> MessageFormat {
         match self {
             Self::Avro(_) => MessageFormat::Avro,
@@ -76,6 +68,10 @@ struct Entries {
 /// The schemas of one source. Its methods block.
 pub(crate) struct SchemaCache {
     client: Mutex<Option<RegistryClient>>,
+    /// For keys and for values.
+    pub(super) subjects: [String; 2],
+    counts_maps: Option<bool>,
+    rules: Rules,
     bad_ids: Vec<String>,
     max_undecodable: u64,
     entries: Mutex<Entries>,
@@ -85,10 +81,27 @@ impl SchemaCache {
     pub(crate) fn new(decoding: &MessageDecoding) -> Self {
         Self {
             client: Mutex::new(decoding.registry.as_ref().map(RegistryClient::new)),
+            subjects: decoding.subjects.clone(),
+            counts_maps: decoding.counts_maps,
+            rules: Rules::default(),
             bad_ids: decoding.bad_schema_ids.clone(),
             max_undecodable: decoding.max_undecodable,
             entries: Mutex::default(),
         }
+    }
+
+    pub(crate) fn with_rules(self, rules: Rules) -> Self {
+        Self { rules, ..self }
+    }
+
+    pub(super) fn compile(&self, texts: &SchemaTexts) -> Result<Schema, SchemaError> {
+        Ok(match texts.format {
+            MessageFormat::Avro => {
+                Schema::Avro(AvroSchema::compile(texts, self.rules.applies(Correction::UnionTypes))?)
+            }
+            MessageFormat::Protobuf => Schema::Protobuf(ProtobufSchema::compile(texts, self.counts_maps)?),
+            _ => Schema::Json(serde_json::from_str(&texts.text)?),
+        })
     }
 
     /// Returns the schema with this ID, which `part` of a message names.
@@ -107,8 +120,9 @@ impl SchemaCache {
             ))
         };
         let stalled = |reason: String| ReadError::Stalled { part, id, reason };
-        let texts = self.call(async |client| client.fetch_schema(id).await).map_err(|error| match error {
-            RegistryError::Unavailable(reason) => stalled(reason),
+        let subject = &self.subjects[part as usize];
+        let texts = self.call(async |client| client.fetch_schema(id, subject).await).map_err(|error| match error {
+            RegistryError::Unavailable(reason) | RegistryError::Refused(reason) => stalled(reason),
             RegistryError::NotFound(reason) => stalled(format!(
                 "the registry lacks schema {id} of the {part} ({reason}); check `source.registry.url`, or restore the \
                  schema; {}",
@@ -117,7 +131,7 @@ impl SchemaCache {
             RegistryError::Incompatible(reason) | RegistryError::Rejected(reason) => unusable(reason),
         })?;
 
-        let schema = Schema::compile(&texts).map_err(|error| unusable(error.to_string()))?;
+        let schema = self.compile(&texts).map_err(|error| unusable(error.to_string()))?;
         Ok(self.insert(id, schema, texts.bytes()))
     }
 
@@ -178,6 +192,9 @@ impl SchemaCache {
             Ok(datum) => {
                 cached.has_decoded.store(true, Ordering::Relaxed);
                 return Ok(datum);
+            }
+            Err(cause @ PayloadError::AmbiguousType { .. }) => {
+                return Err(ReadError::Fatal(format!("the {part} has schema {id}, and {cause}")));
             }
             Err(cause) => cause,
         };

@@ -30,6 +30,9 @@ pub(super) enum RegistryError {
     /// A later attempt may succeed, perhaps after an operator has renewed the credentials.
     #[error("{0}")]
     Unavailable(String),
+    /// Like `Unavailable`, but another form of the request may succeed at once.
+    #[error("{0}")]
+    Refused(String),
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
@@ -58,6 +61,7 @@ impl SchemaTexts {
 struct SchemaResponse {
     schema: String,
     schema_type: Option<String>,
+    subject: Option<String>,
     references: Option<Vec<Reference>>,
     #[serde(default)]
     rule_set: Value,
@@ -82,18 +86,35 @@ impl RegistryClient {
         Self { settings: settings.clone(), server: 0, http: None }
     }
 
-    pub(super) async fn fetch_schema(&mut self, id: SchemaId) -> Result<SchemaTexts, RegistryError> {
+    /// An ID is unique only within a context, which the registry finds by `subject`.
+    pub(super) async fn fetch_schema(
+        &mut self,
+        id: SchemaId,
+        subject: &str,
+    ) -> Result<SchemaTexts, RegistryError> {
         let kind = match id {
             SchemaId::Number(_) => "ids",
             SchemaId::Guid(_) => "guids",
         };
-        let root = self.get_schema(&["schemas", kind, &id.to_string()], None).await?;
-        self.fetch_references(root).await
+        let id = id.to_string();
+        let path = ["schemas", kind, &id];
+        let query = (!subject.is_empty()).then_some(("subject", subject));
+
+        let root = match self.get_schema(&path, query).await {
+            // The producer may name its subjects in another way.
+            Err(RegistryError::NotFound(_) | RegistryError::Refused(_) | RegistryError::Rejected(_))
+                if query.is_some() && find_context(subject).is_none() =>
+            {
+                self.get_schema(&path, None).await?
+            }
+            root => root?,
+        };
+        self.fetch_references(root, subject).await
     }
 
     pub(super) async fn fetch_latest(&mut self, subject: &str) -> Result<SchemaTexts, RegistryError> {
         let root = self.get_schema(&["subjects", subject, "versions", "latest"], None).await?;
-        self.fetch_references(root).await
+        self.fetch_references(root, subject).await
     }
 
     /// Returns the ID of an Avro schema in `subject`. Adds the schema if it is new and `registers` is set.
@@ -119,7 +140,7 @@ impl RegistryClient {
     async fn get_schema(
         &mut self,
         path: &[&str],
-        query: Option<&str>,
+        query: Option<(&str, &str)>,
     ) -> Result<SchemaResponse, RegistryError> {
         let response = self.send(path, query, None).await?;
         serde_json::from_value(response).map_err(|error| {
@@ -127,7 +148,11 @@ impl RegistryClient {
         })
     }
 
-    async fn fetch_references(&mut self, root: SchemaResponse) -> Result<SchemaTexts, RegistryError> {
+    async fn fetch_references(
+        &mut self,
+        root: SchemaResponse,
+        subject: &str,
+    ) -> Result<SchemaTexts, RegistryError> {
         let mut texts =
             SchemaTexts { format: find_format(&root)?, text: root.schema, references: Vec::new() };
         if texts.format == MessageFormat::JsonSchema {
@@ -135,7 +160,8 @@ impl RegistryClient {
         }
 
         // A depth-first walk. Each level has a schema, and its references that are still to be fetched.
-        let mut path = vec![(None, root.references.unwrap_or_default().into_iter())];
+        let context = root.subject.as_deref().and_then(find_context).or(find_context(subject));
+        let mut path = vec![(None, qualify(root.references, context))];
         let mut seen = BTreeSet::new();
         let mut bytes = texts.text.len();
         while let Some((_, pending)) = path.last_mut() {
@@ -153,14 +179,14 @@ impl RegistryClient {
 
             // Messages outlive the soft deletion of a version.
             let location = ["subjects", &subject, "versions", &version.to_string()];
-            let found = self.get_schema(&location, Some("deleted=true")).await?;
+            let found = self.get_schema(&location, Some(("deleted", "true"))).await?;
             bytes += name.len() + found.schema.len();
             if seen.len() > MAX_REFERENCES || bytes > MAX_SCHEMA_BYTES {
                 return Err(RegistryError::Rejected(format!(
                     "it has more than {MAX_REFERENCES} references, or more than {MAX_SCHEMA_BYTES} bytes with them"
                 )));
             }
-            path.push((Some((name, found.schema)), found.references.unwrap_or_default().into_iter()));
+            path.push((Some((name, found.schema)), qualify(found.references, find_context(&subject))));
         }
         Ok(texts)
     }
@@ -169,19 +195,26 @@ impl RegistryClient {
     async fn send(
         &mut self,
         path: &[&str],
-        query: Option<&str>,
+        query: Option<(&str, &str)>,
         body: Option<&str>,
     ) -> Result<Value, RegistryError> {
         let mut failures = Vec::new();
+        let mut is_refused = false;
         for _ in 0..self.settings.urls.len() {
             let mut url = self.settings.urls[self.server].clone();
             if let Ok(mut segments) = url.path_segments_mut() {
                 segments.pop_if_empty().extend(path);
             }
-            url.set_query(query);
+            if let Some((name, value)) = query {
+                url.query_pairs_mut().append_pair(name, value);
+            }
 
             match Box::pin(self.send_to(url, body)).await {
                 Err(RegistryError::Unavailable(reason)) => failures.push(reason),
+                Err(RegistryError::Refused(reason)) => {
+                    is_refused = true;
+                    failures.push(reason);
+                }
                 result => return result,
             }
             // A new client reads renewed certificates, and has no connection that hangs.
@@ -191,7 +224,8 @@ impl RegistryClient {
 
         failures.sort();
         failures.dedup();
-        Err(RegistryError::Unavailable(failures.join("; ")))
+        let reasons = failures.join("; ");
+        Err(if is_refused { RegistryError::Refused(reasons) } else { RegistryError::Unavailable(reasons) })
     }
 
     async fn send_to(&mut self, url: Url, body: Option<&str>) -> Result<Value, RegistryError> {
@@ -238,6 +272,23 @@ impl RegistryClient {
     }
 }
 
+/// Returns the name of the context of a subject such as `:.staging:orders-value`.
+fn find_context(subject: &str) -> Option<&str> {
+    Some(subject.strip_prefix(":.")?.split_once(':')?.0)
+}
+
+/// Puts the references that name no context into that of their schema.
+fn qualify(references: Option<Vec<Reference>>, context: Option<&str>) -> std::vec::IntoIter<Reference> {
+    let mut references = references.unwrap_or_default();
+    if let Some(context) = context {
+        for reference in references.iter_mut().filter(|reference| find_context(&reference.subject).is_none())
+        {
+            reference.subject = format!(":.{context}:{}", reference.subject);
+        }
+    }
+    references.into_iter()
+}
+
 async fn build_http_client(settings: &SchemaRegistry) -> Result<reqwest::Client, RegistryError> {
     let roots = match &settings.ca_file {
         Some(path) => TrustRoots::read_file(path).map_err(|error| {
@@ -278,15 +329,15 @@ fn interpret(url: &Url, status: StatusCode, content: Value) -> Result<Value, Reg
     // A proxy, or another path of the server, does not know what the registry has.
     let code = content["error_code"].as_u64();
     Err(match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => RegistryError::Unavailable(format!(
-            "{text}; check the credentials in `registry`, and their rights"
-        )),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            RegistryError::Refused(format!("{text}; check the credentials in `registry`, and their rights"))
+        }
         StatusCode::NOT_FOUND if matches!(code, Some(40_401..=40_499)) => RegistryError::NotFound(text),
         StatusCode::CONFLICT if code.is_some() => RegistryError::Incompatible(text),
         StatusCode::UNPROCESSABLE_ENTITY if code.is_some() => RegistryError::Rejected(text),
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => RegistryError::Unavailable(text),
         _ if status.is_server_error() => RegistryError::Unavailable(text),
-        _ => RegistryError::Unavailable(format!(
+        _ => RegistryError::Refused(format!(
             "{text}; check that `registry.url` is the root of the registry's API"
         )),
     })

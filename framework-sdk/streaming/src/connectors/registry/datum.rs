@@ -14,6 +14,9 @@ pub(super) const MAX_VALUES: usize = 250_000;
 const MAX_VALUES_PER_BYTE: usize = 64;
 const MAX_VALUES_OF_EMPTY_MESSAGE: usize = 10_000;
 
+/// The member that names a record in a union of several.
+pub(super) const TYPE_MEMBER: &str = "$type";
+
 /// A value of a message.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Datum<'a> {
@@ -42,12 +45,16 @@ pub(super) struct Member<'a> {
     pub(super) name: Cow<'a, str>,
     /// The former names that the writer's schema lists.
     pub(super) aliases: &'a [String],
+    /// The number of a Protobuf field, or 0.
+    pub(super) number: u32,
+    /// The type of an Avro field. Of a union, it is that of the branch.
+    pub(super) type_name: &'a str,
     pub(super) value: Datum<'a>,
 }
 
 impl<'a> Member<'a> {
     pub(super) fn new(name: impl Into<Cow<'a, str>>, value: Datum<'a>) -> Self {
-        Self { name: name.into(), aliases: &[], value }
+        Self { name: name.into(), aliases: &[], number: 0, type_name: "", value }
     }
 }
 
@@ -100,6 +107,28 @@ impl<'a> Datum<'a> {
 
     /// Returns the value at a path. `a.b` is the member `a.b` or, if there is none, the member `b` of `a`.
     pub(super) fn find(&self, path: &str) -> Result<&Self, Absence> {
+        self.find_member(path).map(|member| &member.value)
+    }
+
+    /// Gives the Protobuf field with these `numbers`, and its parents, the names in `path`.
+    pub(super) fn rename(&mut self, numbers: &[u32], path: &str) {
+        let (Self::Record(members), [number, inner_numbers @ ..]) = (self, numbers) else { return };
+        let Some(index) = members.iter().position(|member| member.number == *number) else { return };
+        let (name, inner_path) = path.split_once('.').unwrap_or((path, ""));
+
+        if members[index].name != name {
+            // Another field may have taken the name over.
+            let namesake = members.iter().position(|member| member.name == name);
+            let written = std::mem::replace(&mut members[index].name, Cow::Owned(name.to_owned()));
+            if let Some(namesake) = namesake {
+                members[namesake].name = written;
+            }
+        }
+        members[index].value.rename(inner_numbers, inner_path);
+    }
+
+    /// See [`Self::find`].
+    pub(super) fn find_member(&self, path: &str) -> Result<&Member<'a>, Absence> {
         let (members, absence) = match self {
             Self::Null => return Err(Absence::Parent),
             Self::Record(members) => (members, Absence::Field),
@@ -109,15 +138,15 @@ impl<'a> Datum<'a> {
         };
         let child = |name: &str| {
             let renamed = || members.iter().find(|member| member.aliases.iter().any(|alias| alias == name));
-            self.get(name).or_else(|| renamed().map(|member| &member.value))
+            members.iter().rfind(|member| member.name == name).or_else(renamed)
         };
 
         if let Some(found) = child(path) {
             return Ok(found);
         }
         let mut splits = path.match_indices('.');
-        match splits.find_map(|(at, _)| Some((child(&path[..at])?, &path[at + 1..]))) {
-            Some((parent, rest)) => parent.find(rest).map_err(|inner| match inner {
+        match splits.find_map(|(at, _)| Some((&child(&path[..at])?.value, &path[at + 1..]))) {
+            Some((parent, rest)) => parent.find_member(rest).map_err(|inner| match inner {
                 // JSON has no schema that could lack a field.
                 Absence::Field if absence != Absence::Field && parent.members().is_none() => absence,
                 inner => inner,

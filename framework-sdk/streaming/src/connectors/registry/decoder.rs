@@ -1,5 +1,7 @@
 //! Row decoder for messages that are trees: finds the field of each column, and converts it to the column's type.
 
+mod columns;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,17 +10,19 @@ use super::datum::{Absence, Datum};
 use super::debezium::{Change, Placeholder, infer_meaning};
 use super::drift::FieldDrift;
 use super::error::{MessageError, PayloadError, ReadError};
-use super::framing::{MessagePart, find_schema_id, read_frame};
+use super::framing::{MessagePart, SchemaId, read_frame};
 use super::json::{self, ConnectReader};
 use super::render::{Rendered, read_ticks, render, render_as};
+use super::writer::WriterType;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
+use crate::connectors::source::format::MemberCheck;
 use crate::connectors::source::kafka::Message;
 use crate::language::job::{
     BytesEncoding, Job, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
     list_unchanged_forms,
 };
 use crate::language::value::{Type, Value};
-use crate::storage::register::DriftFinding;
+use crate::storage::register::{DriftFinding, WriterFields};
 
 /// PostgreSQL stores no value outside its row that is smaller than the pointer to it.
 const MIN_UNLOGGED_BYTES: usize = 24;
@@ -29,6 +33,8 @@ struct Tree<'a> {
     part: MessagePart,
     /// False for JSON without Kafka Connect's wrapper.
     has_types: bool,
+    /// `None` if no schema of a registry was needed.
+    writer: Option<(SchemaId, WriterType<'a>)>,
 }
 
 /// Decodes the messages of one source.
@@ -47,6 +53,9 @@ pub(crate) struct TreeDecoder<'a> {
     drift: Option<FieldDrift<'a>>,
     /// For each column, whether a message had its field. `None` until a message has had the chance.
     seen: Option<Vec<bool>>,
+    members: MemberCheck<'a>,
+    /// The types of the decoded messages.
+    writers: Vec<(MessagePart, SchemaId, WriterFields)>,
 }
 
 impl<'a> TreeDecoder<'a> {
@@ -75,6 +84,8 @@ impl<'a> TreeDecoder<'a> {
             reserved_texts: Vec::new(),
             drift: FieldDrift::new(source, topic),
             seen: None,
+            members: MemberCheck::new(source),
+            writers: Vec::new(),
         })
     }
 
@@ -230,18 +241,24 @@ impl<'a> TreeDecoder<'a> {
         schema: &'m mut Option<Arc<CachedSchema>>,
     ) -> Result<Tree<'m>, ReadError> {
         let Some(mut bytes) = part.select(message) else {
-            return Ok(Tree { root: Datum::Null, part, has_types: true });
+            return Ok(Tree { root: Datum::Null, part, has_types: true, writer: None });
         };
 
+        let mut writer = None;
         if format != MessageFormat::Json {
             let frame = read_frame(message, part, bytes)?;
             if format.needs_schema() {
-                let schema = schema.insert(self.schemas.get(part, frame.id)?);
-                return Ok(Tree {
-                    root: self.schemas.decode(schema, &frame, part, format)?,
-                    part,
-                    has_types: true,
-                });
+                let schema: &'m CachedSchema = schema.insert(self.schemas.get(part, frame.id)?);
+                let mut root = self.schemas.decode(schema, &frame, part, format)?;
+                let writer = WriterType::find(&schema.schema, &frame).map(|kind| (frame.id, kind));
+                if let Some((id, kind)) = &writer {
+                    self.follow_fields(&mut root, part, *id, kind);
+                }
+                return Ok(Tree { root, part, has_types: true, writer });
+            }
+            if self.needs_json_schemas() {
+                let schema: &'m CachedSchema = schema.insert(self.schemas.get(part, frame.id)?);
+                writer = WriterType::find(&schema.schema, &frame).map(|kind| (frame.id, kind));
             }
             bytes = frame.payload;
         }
@@ -252,7 +269,7 @@ impl<'a> TreeDecoder<'a> {
             json::parse(bytes).map(|root| (root, false))
         };
         match parsed {
-            Ok((root, has_types)) => Ok(Tree { root, part, has_types }),
+            Ok((root, has_types)) => Ok(Tree { root, part, has_types, writer }),
             Err(cause) => Err(match message.find_framing_error(part) {
                 Some(error) if format == MessageFormat::Json => ReadError::Bad(error.into()),
                 _ => MessageError::NotJson { part, cause }.into(),
@@ -270,59 +287,6 @@ impl<'a> TreeDecoder<'a> {
             });
         }
         found
-    }
-
-    /// Reads column `index` from `record`, which is in `tree`.
-    fn read_column(
-        &mut self,
-        index: usize,
-        record: &Datum<'_>,
-        tree: &Tree<'_>,
-        message: &Message,
-    ) -> Result<Value, ReadError> {
-        let topic = self.topic;
-        let fields = &topic.decoding.fields;
-        if *record == Datum::Null {
-            return Ok(Value::Null);
-        }
-
-        // A key or value that is not a record is the whole of its only column.
-        let is_only_column = || topic.taken.iter().filter(|part| **part == topic.taken[index]).count() == 1;
-        let found = match record.members() {
-            Some(_) => self.find(index, record),
-            None if is_only_column() => Ok(record),
-            None => return Err(MessageError::NotRecord(tree.part).into()),
-        };
-
-        let name = &self.source.columns[index].name;
-        let default = &fields[index].default;
-        let seen = self.seen.get_or_insert_with(|| {
-            let is_sought = |part: &Taken| matches!(part, Taken::Value | Taken::Envelope);
-            fields
-                .iter()
-                .zip(&topic.taken)
-                .map(|(field, part)| field.default.is_some() || !is_sought(part))
-                .collect()
-        });
-        seen[index] |= !matches!(found, Err(Absence::Member));
-
-        match (found, default) {
-            (Ok(field), _) => self.convert(index, field, tree),
-            (Err(Absence::Field | Absence::Member), Some(default)) => Ok(default.clone()),
-            (Err(Absence::Parent | Absence::Member), _) => Ok(Value::Null),
-            (Err(Absence::Field), None) if self.source.optional_columns.contains(name) => Ok(Value::Null),
-            (Err(Absence::Field), None) => {
-                let id = find_schema_id(message, tree.part).map(|id| id.to_string()).unwrap_or_default();
-                let names: Vec<_> =
-                    record.members().unwrap_or_default().iter().take(20).map(|field| &*field.name).collect();
-                Err(ReadError::Fatal(format!(
-                    "schema {id} of the {} has no field `{name}`; give the column a `default`, `optional = true`, or the \
-                     field's name in `aliases`, or check `source.registry.url` (it has {:.300})",
-                    tree.part,
-                    names.join(", ").escape_debug().to_string()
-                )))
-            }
-        }
     }
 
     /// Converts a field of `tree` to the type of column `index`, unless the sink would misread the result.

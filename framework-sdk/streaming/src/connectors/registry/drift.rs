@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::datum::{Datum, Member};
+use super::datum::{Datum, Member, TYPE_MEMBER};
 use crate::language::job::{KafkaTopic, Source};
 use crate::storage::register::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 
@@ -40,7 +40,10 @@ impl<'a> FieldDrift<'a> {
     pub(super) fn check(&mut self, record: &Datum<'_>, prefix: &str, offset: u64) {
         let (Datum::Record(members) | Datum::Object(members)) = record else { return };
         for member in members {
-            if member.value == Datum::Null || find_path(&self.declared, prefix, member).is_some() {
+            if member.value == Datum::Null
+                || member.name == TYPE_MEMBER
+                || find_path(&self.declared, prefix, member).is_some()
+            {
                 continue;
             }
 

@@ -21,6 +21,12 @@ pub(crate) enum PayloadError {
     TooManyValues(usize),
     #[error("it is longer than {MAX_TEXT_BYTES} bytes as JSON")]
     TooLong,
+    #[error(
+        "its message indexes can mean `{without_maps}` or `{with_maps}`, because producers differ in whether they \
+         count `map` fields; set `source.registry.message_indexes` to \"without_maps\" for the first, as in \
+         Confluent's Java library, or to \"with_maps\" for the second"
+    )]
+    AmbiguousType { without_maps: Box<str>, with_maps: Box<str> },
 }
 
 /// Why a message is a bad record.
@@ -98,8 +104,8 @@ impl From<MessageError> for ReadError {
 pub(super) enum SchemaError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
-    #[error(transparent)]
-    Avro(#[from] apache_avro::Error),
+    #[error("the type `{0:.100}` is undefined")]
+    UndefinedType(String),
     #[error(transparent)]
     Protobuf(#[from] protox::Error),
     #[error("{0}")]

@@ -36,6 +36,8 @@ pub(super) enum FieldType<'s> {
     FineDecimal(i32),
     /// A date and time without a zone.
     Local(Type),
+    /// An Avro union whose branches only their names tell apart.
+    Union,
     Bytes,
     Record(RecordType<'s>),
 }
@@ -68,6 +70,8 @@ pub(super) struct Field<'s> {
     pub(super) name: String,
     pub(super) kind: FieldType<'s>,
     pub(super) aliases: Vec<String>,
+    /// That of a Protobuf field.
+    pub(super) number: Option<u32>,
     /// The value for messages that lack the field: `Some(None)` for null.
     pub(super) default: Option<Option<String>>,
 }
@@ -78,6 +82,7 @@ impl<'s> RecordType<'s> {
             name: name.to_owned(),
             kind,
             aliases: Vec::new(),
+            number: None,
             default: Some(None),
         };
         match *self {
@@ -87,6 +92,7 @@ impl<'s> RecordType<'s> {
                     name: field.name.clone(),
                     kind: classify_avro(schema, field.kind),
                     aliases: field.aliases.clone(),
+                    number: None,
                     default: field.default.as_ref().map(|json| render_avro_default(schema, field.kind, json)),
                 });
                 fields.collect()
@@ -152,7 +158,13 @@ pub(super) fn classify_avro(schema: &AvroSchema, index: TypeIndex) -> FieldType<
         return classify_meaning(meaning, schema.types[index].precision);
     }
 
+    let is_named = |branch: &TypeIndex| {
+        matches!(schema.types[*branch].shape, Shape::Record(_) | Shape::Enum(_) | Shape::Fixed(_))
+    };
     match schema.types[index].shape {
+        Shape::Union(_) if schema.list_branches(index).into_iter().filter(is_named).count() > 1 => {
+            FieldType::Union
+        }
         Shape::Boolean => FieldType::Exact(Type::Bool),
         Shape::Int | Shape::Long => FieldType::Exact(Type::Int),
         Shape::Float | Shape::Double => FieldType::Usually(Type::Float),
@@ -201,6 +213,7 @@ fn describe_protobuf(field: &FieldDescriptor) -> Field<'static> {
             classify_protobuf(kind)
         },
         aliases: Vec::new(),
+        number: Some(field.number()),
         default: Some(if has_default(field) { default.as_ref().and_then(render_default) } else { None }),
     }
 }

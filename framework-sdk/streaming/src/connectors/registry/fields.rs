@@ -1,24 +1,24 @@
 //! Samples of a topic's keys or values, for `stream init`: their format, and the columns that hold all their fields.
 
+mod versions;
+
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use prost_reflect::Kind;
-
+use self::versions::SampledWriter;
 use super::cache::{CachedSchema, Schema, SchemaCache};
 use super::client::RegistryError;
 use super::datum::{Absence, Datum};
 use super::debezium::Change;
-use super::error::ReadError;
-use super::field_types::{
-    Field, FieldType, classify_avro, classify_connect, classify_json, classify_protobuf,
-};
+use super::error::{PayloadError, ReadError};
+use super::field_types::{Field, FieldType, classify_connect};
 use super::framing::{MessagePart, read_frame};
 use super::json::ConnectReader;
 use super::render::{Rendered, render};
+use super::writer::WriterType;
 use crate::connectors::source::kafka::Message;
-use crate::language::job::{BytesEncoding, MAX_COLUMNS, MessageFormat};
+use crate::language::job::{BytesEncoding, MAX_COLUMNS, MessageFormat, WHOLE_MESSAGE};
 use crate::language::value::Type;
 
 /// Deeper records stay JSON.
@@ -35,6 +35,10 @@ pub(crate) struct PartSample {
     /// The records that are JSON without a schema. Of a change event, this is its new row.
     pub(crate) untyped_records: Vec<String>,
     pub(crate) warnings: Vec<String>,
+    /// The types of the messages, if a column depends on them.
+    pub(crate) message_types: Vec<String>,
+    /// The versions and types of the schemas, newest first. Fields are being added for the last one.
+    writers: Vec<SampledWriter>,
     /// The nested records that have been flattened. A recursive schema has no end of them.
     flattened: BTreeSet<String>,
 }
@@ -49,6 +53,16 @@ pub(crate) struct SampledField {
     pub(crate) lacks_zone: bool,
     /// A warning about `kind`, without the column's name.
     pub(crate) caveat: Option<String>,
+    /// The values of the job file's keys with these names.
+    pub(crate) number: Option<String>,
+    pub(crate) only_in: Vec<String>,
+    pub(crate) required_since: Option<u32>,
+    /// For a union, the `type_of` of a second column.
+    pub(crate) union_path: Option<String>,
+    /// The index of each writer that has the field, with its Protobuf numbers there.
+    writers: BTreeMap<usize, Option<String>>,
+    /// The schema declares a default.
+    has_default: bool,
     /// Some values of the field may not fit `kind`.
     may_not_fit: bool,
 }
@@ -100,21 +114,29 @@ impl PartSample {
         let mut listed = BTreeSet::new();
         let mut records = Vec::new();
         for (frame, writer) in frames.iter().zip(&writers) {
-            let Ok(record) = writer.schema.decode(frame) else { continue };
-            let (kind, type_name) = match &writer.schema {
-                Schema::Protobuf(schema) => {
-                    let Ok((message, _)) = schema.find_type(frame) else { continue };
-                    (classify_protobuf(Kind::Message(message.clone())), message.full_name().to_owned())
+            let record = match writer.schema.decode(frame) {
+                Ok(record) => record,
+                Err(cause @ PayloadError::AmbiguousType { .. }) => {
+                    return Err(ReadError::Fatal(format!(
+                        "a {part} has schema {}, and {cause}; here, pass `--set registry.message_indexes=…`",
+                        frame.id
+                    )));
                 }
-                other => (classify_root(other), String::new()),
+                Err(_) => continue,
             };
-            if listed.insert((frame.id, type_name)) {
-                sample.add_schema(kind, part, flattens);
+
+            let kinds = match &writer.schema {
+                Schema::Protobuf(_) => Vec::from_iter(WriterType::find(&writer.schema, frame)),
+                other => WriterType::list(other),
+            };
+            for kind in kinds.iter().filter(|kind| listed.insert((frame.id, kind.name().to_owned()))) {
+                sample.add_writer(frame.id.to_number(), kind, part, flattens);
             }
             records.push(record);
         }
 
         records.iter().for_each(|record| sample.check_values(record));
+        sample.compare_writers();
         Ok(sample)
     }
 
@@ -123,21 +145,23 @@ impl PartSample {
     /// # Errors
     /// If the schema cannot be fetched or used.
     pub(crate) fn read_subject(
-        topic: &str,
         part: MessagePart,
         schemas: &SchemaCache,
         flattens: bool,
     ) -> Result<Option<Self>, ReadError> {
-        let subject = format!("{topic}-{part}");
+        let subject = &schemas.subjects[part as usize];
         let unusable = |cause: String| ReadError::Fatal(format!("subject `{subject}`: {cause}"));
-        let texts = match schemas.call(async |client| client.fetch_latest(&subject).await) {
+        let texts = match schemas.call(async |client| client.fetch_latest(subject).await) {
             Err(RegistryError::NotFound(_)) => return Ok(None),
             texts => texts.map_err(|error| unusable(error.to_string()))?,
         };
 
-        let schema = Schema::compile(&texts).map_err(|error| unusable(error.to_string()))?;
+        let schema = schemas.compile(&texts).map_err(|error| unusable(error.to_string()))?;
         let mut sample = Self { format: Some(schema.format()), ..Self::default() };
-        sample.add_schema(classify_root(&schema), part, flattens);
+        for kind in WriterType::list(&schema) {
+            sample.add_writer(None, &kind, part, flattens);
+        }
+        sample.compare_writers();
         Ok(Some(sample))
     }
 
@@ -173,9 +197,12 @@ impl PartSample {
 
     /// Adds the fields of a schema that no newer one has.
     fn add_schema(&mut self, kind: FieldType<'_>, part: MessagePart, flattens: bool) {
+        let is_union = matches!(kind, FieldType::Union);
         let mut fields = match kind {
             FieldType::Record(record) => record.list_fields(),
-            kind => vec![Field { name: part.to_string(), kind, aliases: Vec::new(), default: None }],
+            kind => {
+                vec![Field { name: part.to_string(), kind, aliases: Vec::new(), number: None, default: None }]
+            }
         };
 
         let has = |name: &str| fields.iter().any(|field| field.name == name);
@@ -186,16 +213,24 @@ impl PartSample {
             self.is_debezium = true;
             fields = row.list_fields();
         }
-        self.add_fields("", fields, if flattens { MAX_FLATTENED_DEPTH } else { 0 });
+        self.add_fields("", "", fields, if flattens { MAX_FLATTENED_DEPTH } else { 0 });
+
+        if is_union && let Some(whole) = self.fields.iter_mut().find(|field| field.name == part.to_string()) {
+            whole.union_path = Some(WHOLE_MESSAGE.to_owned());
+        }
     }
 
-    fn add_fields(&mut self, prefix: &str, fields: Vec<Field<'_>>, depth: usize) {
-        for Field { name, kind, aliases, default } in fields {
+    fn add_fields(&mut self, prefix: &str, parent_number: &str, fields: Vec<Field<'_>>, depth: usize) {
+        for Field { name, kind, aliases, number, default } in fields {
             let name = format!("{prefix}{name}");
-            let is_known =
-                self.fields.iter().any(|known| known.name == name || known.aliases.contains(&name));
+            let number = number.map(|number| format!("{parent_number}{number}"));
+            let writer = self.writers.len().saturating_sub(1);
+            if let Some(known) = self.find_known(&name, number.as_deref()) {
+                self.fields[known].writers.insert(writer, number);
+                continue;
+            }
             // One more than a job can have, so that the caller notices.
-            if is_known || self.fields.len() > MAX_COLUMNS {
+            if self.fields.len() > MAX_COLUMNS {
                 continue;
             }
 
@@ -205,15 +240,22 @@ impl PartSample {
                         && (self.flattened.len() < MAX_COLUMNS || self.flattened.contains(&name)) =>
                 {
                     self.flattened.insert(name.clone());
-                    self.add_fields(&format!("{name}."), record.list_fields(), depth - 1);
+                    let number = format!("{}.", number.unwrap_or_default());
+                    self.add_fields(&format!("{name}."), &number, record.list_fields(), depth - 1);
                     continue;
                 }
-                FieldType::Record(_) => Type::Json,
+                FieldType::Record(_) | FieldType::Union => Type::Json,
                 FieldType::Bytes | FieldType::FineDecimal(_) => Type::Text,
                 FieldType::WideDecimal(_) => Type::Decimal,
                 FieldType::Exact(kind) | FieldType::Usually(kind) | FieldType::Local(kind) => *kind,
             };
             self.fields.push(SampledField {
+                has_default: default.is_some(),
+                number: None,
+                only_in: Vec::new(),
+                required_since: None,
+                union_path: matches!(kind, FieldType::Union).then(|| name.clone()),
+                writers: BTreeMap::from([(writer, number)]),
                 name,
                 kind: column_type,
                 aliases: aliases.iter().map(|alias| format!("{prefix}{alias}")).collect(),
@@ -272,18 +314,5 @@ fn fits(field: &SampledField, text: &str) -> bool {
         Type::TimeMicros | Type::Interval if has_nanos => false,
         kind if field.lacks_zone => kind.parse(&format!("{text}Z")).is_some(),
         kind => kind.parse(text).is_some(),
-    }
-}
-
-/// Of a Protobuf schema, this is the first message type.
-fn classify_root(schema: &Schema) -> FieldType<'_> {
-    match schema {
-        Schema::Avro(schema) => classify_avro(schema, schema.root),
-        Schema::Protobuf(schema) => schema
-            .0
-            .messages()
-            .next()
-            .map_or(FieldType::Exact(Type::Json), |message| classify_protobuf(Kind::Message(message))),
-        Schema::Json(schema) => classify_json(schema, schema),
     }
 }

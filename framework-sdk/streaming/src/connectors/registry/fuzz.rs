@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::cache::{Schema, SchemaCache};
+use super::cache::SchemaCache;
 use super::client::SchemaTexts;
 use super::decoder::TreeDecoder;
 use super::fields::PartSample;
@@ -32,7 +32,7 @@ impl MessageFuzzer {
         });
 
         let texts = SchemaTexts { format: topic.format, text: schema.to_owned(), references: Vec::new() };
-        let compiled = Schema::compile(&texts).map_err(|error| error.to_string())?;
+        let compiled = schemas.compile(&texts).map_err(|error| error.to_string())?;
         schemas.insert(SchemaId::Number(1), compiled, texts.bytes());
         Ok(Self { job: job.clone(), schemas })
     }

@@ -11,7 +11,8 @@
 //! protobuf.rs     Protobuf → tree; proto_files.rs compiles its schemas
 //! json.rs         JSON → tree, with the types of Kafka Connect's wrapper
 //! debezium.rs     change events
-//! decoder.rs      a message → a row
+//! decoder.rs      a message → a row; decoder/columns.rs: a column whose field is renamed or absent
+//! writer.rs       the type of a message, and where its schema has the fields of the columns
 //! drift.rs        the fields that no column reads
 //! fields.rs       the columns that suit a topic, for `stream init`; field_types.rs: the fields of each kind of schema
 //! avro_output.rs  staged rows → Avro
@@ -38,6 +39,7 @@ mod protobuf;
 mod render;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 pub(crate) use avro_output::AvroEncoder;
 pub(crate) use cache::SchemaCache;

@@ -21,7 +21,7 @@ use super::error::SchemaError;
 const ROOT_FILE: &str = "tepui-root.proto";
 
 /// The path and the declarations of files that registries take for granted.
-const BUILT_IN_FILES: [(&str, &str); 10] = [
+const BUILT_IN_FILES: [(&str, &str); 20] = [
     (
         "confluent/type/decimal.proto",
         "package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }",
@@ -57,6 +57,60 @@ const BUILT_IN_FILES: [(&str, &str); 10] = [
         "google/type/dayofweek.proto",
         "package google.type; enum DayOfWeek { DAY_OF_WEEK_UNSPECIFIED = 0; MONDAY = 1; TUESDAY = 2; WEDNESDAY = 3; \
          THURSDAY = 4; FRIDAY = 5; SATURDAY = 6; SUNDAY = 7; }",
+    ),
+    (
+        "google/type/calendar_period.proto",
+        "package google.type; enum CalendarPeriod { CALENDAR_PERIOD_UNSPECIFIED = 0; DAY = 1; WEEK = 2; \
+         FORTNIGHT = 3; MONTH = 4; QUARTER = 5; HALF = 6; YEAR = 7; }",
+    ),
+    (
+        "google/type/color.proto",
+        "package google.type; import \"google/protobuf/wrappers.proto\"; message Color { float red = 1; \
+         float green = 2; float blue = 3; google.protobuf.FloatValue alpha = 4; }",
+    ),
+    (
+        "google/type/datetime.proto",
+        "package google.type; import \"google/protobuf/duration.proto\"; message DateTime { int32 year = 1; \
+         int32 month = 2; int32 day = 3; int32 hours = 4; int32 minutes = 5; int32 seconds = 6; int32 \
+         nanos = 7; oneof time_offset { google.protobuf.Duration utc_offset = 8; TimeZone time_zone = 9; } \
+         } message TimeZone { string id = 1; string version = 2; }",
+    ),
+    (
+        "google/type/expr.proto",
+        "package google.type; message Expr { string expression = 1; string title = 2; string \
+         description = 3; string location = 4; }",
+    ),
+    (
+        "google/type/localized_text.proto",
+        "package google.type; message LocalizedText { string text = 1; string language_code = 2; }",
+    ),
+    (
+        "google/type/month.proto",
+        "package google.type; enum Month { MONTH_UNSPECIFIED = 0; JANUARY = 1; FEBRUARY = 2; MARCH = 3; \
+         APRIL = 4; MAY = 5; JUNE = 6; JULY = 7; AUGUST = 8; SEPTEMBER = 9; OCTOBER = 10; NOVEMBER = 11; \
+         DECEMBER = 12; }",
+    ),
+    (
+        "google/type/phone_number.proto",
+        "package google.type; message PhoneNumber { message ShortCode { string region_code = 1; string \
+         number = 2; } oneof kind { string e164_number = 1; ShortCode short_code = 2; } string \
+         extension = 3; }",
+    ),
+    (
+        "google/type/postal_address.proto",
+        "package google.type; message PostalAddress { int32 revision = 1; string region_code = 2; string \
+         language_code = 3; string postal_code = 4; string sorting_code = 5; string \
+         administrative_area = 6; string locality = 7; string sublocality = 8; repeated string \
+         address_lines = 9; repeated string recipients = 10; string organization = 11; }",
+    ),
+    (
+        "google/type/quaternion.proto",
+        "package google.type; message Quaternion { double x = 1; double y = 2; double z = 3; double w = 4; \
+         }",
+    ),
+    (
+        "confluent/type/variant.proto",
+        "package confluent.type; message Variant { bytes metadata = 1; bytes value = 2; }",
     ),
 ];
 
@@ -112,7 +166,11 @@ fn simplify_message(message: &mut DescriptorProto) {
     }
 
     message.extension.clear();
-    message.field.iter_mut().for_each(|field| field.options = None);
+    for field in &mut message.field {
+        field.options = None;
+        // In proto2, two fields may have the same name in JSON, which the library refuses.
+        field.json_name.clone_from(&field.name);
+    }
     message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
     message.extension_range.iter_mut().for_each(|range| range.options = None);
     message.nested_type.iter_mut().for_each(simplify_message);
@@ -139,6 +197,17 @@ fn is_set(options: &[UninterpretedOption], name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::language::job::MessageFormat;
+
+    #[test]
+    fn all_built_in_files_can_be_imported_together() {
+        let imports = BUILT_IN_FILES.map(|(path, _)| format!("import '{path}';")).concat();
+        let text = format!(
+            "syntax = 'proto2'; {imports} message M {{ optional google.type.DateTime a_b = 1; \
+             optional google.type.PostalAddress aB = 2; }}"
+        );
+        let texts = SchemaTexts { format: MessageFormat::Protobuf, text, references: Vec::new() };
+        assert_eq!(compile(&texts).unwrap().messages().next().unwrap().fields().len(), 2);
+    }
 
     #[test]
     fn long_strings_and_comments_do_not_overflow_the_stack() {

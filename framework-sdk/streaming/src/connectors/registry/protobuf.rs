@@ -18,7 +18,11 @@ use crate::language::job::SemanticType;
 const SECOND_NANOS: i128 = 1_000_000_000;
 
 /// A compiled schema.
-pub(super) struct ProtobufSchema(pub(super) FileDescriptor);
+pub(super) struct ProtobufSchema {
+    pub(super) file: FileDescriptor,
+    /// Whether message indexes count the types that `map` fields imply. `None` if that is unknown.
+    counts_maps: Option<bool>,
+}
 
 /// A message type that stands for something else than a record of its fields.
 #[derive(Clone, Copy)]
@@ -52,16 +56,22 @@ impl WellKnownType {
 }
 
 impl ProtobufSchema {
-    pub(super) fn compile(texts: &SchemaTexts) -> Result<Self, SchemaError> {
-        proto_files::compile(texts).map(Self)
+    pub(super) fn compile(texts: &SchemaTexts, counts_maps: Option<bool>) -> Result<Self, SchemaError> {
+        let root = proto_files::compile(texts)?;
+        // Confluent's library lets a schema without types stand for the one that it imports publicly.
+        let imported = root.public_dependencies().next().filter(|_| root.messages().len() == 0);
+        let file = imported.unwrap_or(root);
+
+        // All writers count the types of maps in a schema that spells them out.
+        let reference = texts.references.iter().find(|(name, _)| name == file.name());
+        let text = reference.map_or(&texts.text, |(_, text)| text);
+        let has_map_syntax = text.split("map").skip(1).any(|rest| rest.trim_start().starts_with('<'));
+        Ok(Self { file, counts_maps: counts_maps.or((!has_map_syntax).then_some(true)) })
     }
 
     pub(super) fn decode(&self, frame: &Frame<'_>) -> Result<Datum<'static>, PayloadError> {
         let (descriptor, payload) = self.find_type(frame)?;
-
-        // The library builds a value for each element, so they are counted first.
-        count_values(Some(&descriptor), &mut ByteReader(payload), &mut Budget::for_payload(payload), 0)?;
-        let message = DynamicMessage::decode(descriptor, payload)?;
+        let message = decode_message(descriptor, payload)?;
         convert_message(&message, &mut Budget::for_payload(payload), 0)
     }
 
@@ -79,17 +89,57 @@ impl ProtobufSchema {
 
         // No index stands for the first type.
         let first = if count == 0 { 0 } else { reader.read_size()? };
-        let mut found = self.0.messages().nth(first).ok_or_else(unknown)?;
+        let mut with_maps = self.file.messages().nth(first);
+        let mut without_maps = with_maps.clone();
         for _ in 1..count {
             let index = reader.read_size()?;
-            // Writers differ in whether they count the types that `map` implies, but none means such a type.
-            let counted = found.child_messages().nth(index).filter(|child| !child.is_map_entry());
-            let child =
-                counted.or_else(|| found.child_messages().filter(|child| !child.is_map_entry()).nth(index));
-            found = child.ok_or_else(unknown)?;
+            let is_declared = |child: &MessageDescriptor| !child.is_map_entry();
+            with_maps =
+                with_maps.as_ref().and_then(|parent| parent.child_messages().nth(index)).filter(is_declared);
+            without_maps = without_maps
+                .as_ref()
+                .and_then(|parent| parent.child_messages().filter(is_declared).nth(index));
         }
-        Ok((found, if frame.header_rest.is_some() { frame.payload } else { reader.0 }))
+
+        let payload = if frame.header_rest.is_some() { frame.payload } else { reader.0 };
+        let found = match (with_maps, without_maps) {
+            (Some(with_maps), Some(without_maps)) if with_maps != without_maps => {
+                self.choose_type(with_maps, without_maps, payload)?
+            }
+            (with_maps, without_maps) => with_maps.or(without_maps).ok_or_else(unknown)?,
+        };
+        Ok((found, payload))
     }
+
+    /// Decides between the types that the two ways of counting select.
+    fn choose_type(
+        &self,
+        with_maps: MessageDescriptor,
+        without_maps: MessageDescriptor,
+        payload: &[u8],
+    ) -> Result<MessageDescriptor, PayloadError> {
+        if let Some(counts_maps) = self.counts_maps {
+            return Ok(if counts_maps { with_maps } else { without_maps });
+        }
+
+        // `None` if the payload cannot be of this type, and otherwise whether the type has all of its fields.
+        let rate = |kind: &MessageDescriptor| {
+            decode_message(kind.clone(), payload).ok().map(|message| message.unknown_fields().count() == 0)
+        };
+        match (rate(&with_maps), rate(&without_maps)) {
+            (Some(first), Some(second)) if first == second => Err(PayloadError::AmbiguousType {
+                without_maps: without_maps.full_name().into(),
+                with_maps: with_maps.full_name().into(),
+            }),
+            (first, second) => Ok(if first > second { with_maps } else { without_maps }),
+        }
+    }
+}
+
+fn decode_message(descriptor: MessageDescriptor, payload: &[u8]) -> Result<DynamicMessage, PayloadError> {
+    // The library builds a value for each element, so they are counted first.
+    count_values(Some(&descriptor), &mut ByteReader(payload), &mut Budget::for_payload(payload), 0)?;
+    Ok(DynamicMessage::decode(descriptor, payload)?)
 }
 
 /// Charges the values of a message to `budget`, up to the end of the input or of a group.
@@ -148,7 +198,7 @@ fn convert_message(
             budget.take(1, depth)?;
             Datum::Null
         };
-        members.push(Member::new(field.name().to_owned(), value));
+        members.push(Member { number: field.number(), ..Member::new(field.name().to_owned(), value) });
     }
 
     let Some(known) = WellKnownType::find(&descriptor) else { return Ok(Datum::Record(members)) };

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::parse::section::Section;
 use super::{FileFormat, Input, Job, SinkFormat, SinkTarget};
+use crate::language::value::Type;
 
 /// The rules by which a job computes. A correction that would change the meaning of stored state, or of output that has
 /// begun, applies only from some version on. A job that has a position keeps the version that it began with.
@@ -37,6 +38,7 @@ pub(crate) enum Correction {
     KeptLateRecords,
     JobZone,
     ParquetMapValues,
+    UnionTypes,
 }
 
 struct CorrectionRow {
@@ -123,6 +125,16 @@ const CORRECTIONS: &[CorrectionRow] = &[
             let Input::Files(dir) = &job.source.input else { return false };
             dir.format.is_none_or(|format| format == FileFormat::Parquet)
                 && job.source.optional_columns.iter().any(|name| name.contains('.'))
+        },
+    },
+    CorrectionRow {
+        correction: Correction::UnionTypes,
+        since: Rules::V4,
+        summary: "as JSON, a record in an Avro union of several has its name in the member `$type`",
+        affects: |job| {
+            let Input::Kafka(topic) = &job.source.input else { return false };
+            [Some(topic.format), topic.decoding.key_format].contains(&Some(super::MessageFormat::Avro))
+                && job.source.columns.iter().any(|column| matches!(column.kind, Type::Json | Type::Text))
         },
     },
 ];

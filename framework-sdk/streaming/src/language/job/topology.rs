@@ -122,6 +122,9 @@ pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String>
         _ => {}
     }
 
+    if let Some(path) = &field.identity.type_of {
+        settings.push(format!("the type of {path}"));
+    }
     if let Some(meaning) = &field.semantic_type {
         settings.push(format!("read as {}", serde_json::to_string(meaning).unwrap_or_default()));
     }

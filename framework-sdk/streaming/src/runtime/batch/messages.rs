@@ -119,6 +119,7 @@ impl SlotRunner {
         decoder.append_tally(&mut progress.absences.members);
         if let Some(trees) = trees {
             trees.merge_absent(&mut progress.absent_columns);
+            trees.report_absences(&mut progress.absences);
             trees.finish(&range.file, &mut progress.drift);
         }
         if let Some(newest_ms) = newest_ms {
@@ -140,7 +141,9 @@ impl SlotRunner {
         task: &SlotTask,
     ) -> Result<Result<Option<Row>, Box<DecodeError>>, SlotFailure> {
         let locate = || format!("{}, message at offset {}", range.file, message.offset);
-        match trees.decode(message) {
+        let decoded = trees.decode(message);
+        trees.end_message(decoded.is_ok() && !message.is_tombstone());
+        match decoded {
             Ok(row) => Ok(Ok(row)),
             Err(ReadError::Bad(error)) => Ok(Err(error)),
             Err(ReadError::Stalled { part, id, reason }) => {

@@ -41,7 +41,7 @@ struct MissingSchema {
 impl SlotSchemas {
     pub(super) fn new(job: &Job) -> Self {
         let cache = match &job.source.input {
-            Input::Kafka(topic) => Some(SchemaCache::new(&topic.decoding)),
+            Input::Kafka(topic) => Some(SchemaCache::new(&topic.decoding).with_rules(job.rules)),
             _ => None,
         };
         Self { cache, missing: Mutex::new(None) }

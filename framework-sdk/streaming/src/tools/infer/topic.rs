@@ -16,7 +16,9 @@ use crate::connectors::registry::{
     FieldDefault, MessagePart, PartSample, ReadError, SampledField, SchemaCache, TreeDecoder, find_schema_id,
 };
 use crate::connectors::source::kafka::{Message, MessageDecoder, sample_messages};
-use crate::language::job::{Begin, Input, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord};
+use crate::language::job::{
+    Begin, Input, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord, WHOLE_MESSAGE,
+};
 use crate::language::value::Type;
 
 const MAX_SAMPLED_MESSAGES: usize = 2000;
@@ -197,6 +199,7 @@ struct Draft {
     schema: InferredSchema,
     /// The entries of `columns`.
     entries: Vec<String>,
+    message_types: BTreeSet<String>,
     /// For a change stream, the columns that identify a row, and the one that marks a deletion.
     change: Option<(Vec<String>, String)>,
 }
@@ -210,7 +213,7 @@ impl Draft {
                 messages.iter().filter(|message| MessagePart::select(part, message).is_some()).count();
             let framed = messages.iter().filter(|message| find_schema_id(message, part).is_some()).count();
             let sample = match (has_registry, present) {
-                (true, 0) => PartSample::read_subject(&topic.topic, part, &schemas, options.flatten),
+                (true, 0) => PartSample::read_subject(part, &schemas, options.flatten),
                 (false, _) if 2 * framed > present => Err(ReadError::Fatal(format!(
                     "each {part} names a schema; pass the registry's URL with --registry"
                 ))),
@@ -284,6 +287,9 @@ impl Draft {
                 let entry = self.declare(&field.name, field, values.is_debezium);
                 self.entries.push(entry);
             }
+            if !values.is_debezium {
+                self.add_type_columns(values, "");
+            }
             return;
         }
 
@@ -343,6 +349,7 @@ impl Draft {
             None => {}
         }
 
+        entry.push_str(&render_identity(field, name));
         self.schema.warnings.extend(field.caveat.as_ref().map(|caveat| format!("`{name}` {caveat}")));
         if field.is_binary && !is_change {
             entry.push_str(", encoding = \"base64\"");
@@ -366,6 +373,24 @@ impl Draft {
         entry + " }"
     }
 
+    /// Adds the columns that tell the types of messages and the branches of unions apart. `origin` ends each entry.
+    fn add_type_columns(&mut self, sample: &PartSample, origin: &str) {
+        self.message_types.extend(sample.message_types.iter().cloned());
+        if sample.message_types.len() > 1 {
+            let name = quote(&self.choose_unused(if origin.is_empty() { "type" } else { "key_type" }));
+            self.entries.push(format!("{{ name = {name}, type_of = \"{WHOLE_MESSAGE}\"{origin} }}"));
+        }
+
+        for field in &sample.fields {
+            let Some(path) = &field.union_path else { continue };
+            let prefix = if origin.is_empty() { "" } else { "key_" };
+            let name = quote(&self.choose_unused(&format!("{prefix}{}_type", field.name)));
+            // The column of the union itself stops the job if that is gone.
+            self.entries
+                .push(format!("{{ name = {name}, type_of = {}, optional = true{origin} }}", quote(path)));
+        }
+    }
+
     fn add_key_fields(&mut self, keys: &PartSample) {
         self.schema.keys.extend(keys.format.map(|format| format!("key_format = \"{}\"", format.name())));
         self.schema.warnings.extend(keys.warnings.iter().cloned());
@@ -373,6 +398,7 @@ impl Draft {
             let entry = self.declare(&self.choose_unused(&field.name), field, false);
             self.entries.push(format!("{}, from = \"key\" }}", entry.trim_end_matches(" }")));
         }
+        self.add_type_columns(keys, ", from = \"key\"");
     }
 
     fn add_change_columns(&mut self, values: &PartSample, keys: &PartSample, options: &InferOptions) {
@@ -408,7 +434,10 @@ impl Draft {
     fn render(&self, name: &str, connection: &str, messages: usize) -> String {
         let messages = format_count(messages, "message");
         let format = self.format;
-        let keys: String = self.schema.keys.iter().flat_map(|line| [line, "\n"]).collect();
+        let mut keys: String = self.schema.keys.iter().flat_map(|line| [line, "\n"]).collect();
+        if !self.message_types.is_empty() {
+            keys.push_str(&format!("message_types = {}\n", render_list(&self.message_types)));
+        }
         let drift = render_drift_keys(&BTreeSet::new(), &self.schema);
         let warnings = self.schema.warnings.iter().take(MAX_COMMENTED_WARNINGS);
         let warnings: String =
@@ -448,6 +477,30 @@ format = "jsonl"  # or "csv", "tsv", "parquet"
 "#
         )
     }
+}
+
+/// Returns the keys that tie the column `name` to `field`, each after a comma.
+fn render_identity(field: &SampledField, name: &str) -> String {
+    let mut keys = String::new();
+    match &field.number {
+        // The names of its parents would differ from those in other columns.
+        Some(number) if number.contains('.') && name != field.name => {}
+        Some(number) if number.contains('.') => keys.push_str(&format!(", number = \"{number}\"")),
+        Some(number) => keys.push_str(&format!(", number = {number}")),
+        None => {}
+    }
+
+    if !field.only_in.is_empty() {
+        keys.push_str(&format!(", only_in = {}", render_list(&field.only_in)));
+    }
+    if let Some(id) = field.required_since {
+        keys.push_str(&format!(", required_since = {id}"));
+    }
+    keys
+}
+
+fn render_list<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
+    format!("[{}]", texts.into_iter().map(|text| quote(text)).collect::<Vec<_>>().join(", "))
 }
 
 fn has_text_keys(messages: &[Message]) -> bool {

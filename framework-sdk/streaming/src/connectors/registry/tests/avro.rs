@@ -177,3 +177,27 @@ fn corrupt_and_oversized_messages_are_errors() {
     assert_eq!(read_payload(&array(r#""int""#), "a:json", b"\x03\x04\x02\x04\x02\x06\x00"), "[1,2,3]");
     assert_has(&read(&create_reader("avro", "", "a", &list), None, Some(b"{}")), "has no schema ID");
 }
+
+#[test]
+fn names_and_forms_that_other_writers_accept_are_read() {
+    let schema = json!({ "type": "error", "name": "1st", "namespace": "shop-prod.Outer$", "fields": [
+        { "name": "größe", "type": { "type": "enum", "name": "E", "namespace": "", "symbols": ["x-l"] } },
+        { "name": "a-b", "type": { "type": "E" } },
+        { "name": "c", "type": { "type": "string", "logicalType": "decimal" } },
+    ] });
+    assert_eq!(read_payload(&schema.to_string(), "größe a-b c", b"\x00\x00\x02y"), "x-l|x-l|y");
+}
+
+#[test]
+fn the_branch_of_a_union_is_readable() {
+    let branch = |name| json!({ "type": "record", "name": name, "fields": [{ "name": "n", "type": "int" }] });
+    let union = json!(["null", branch("a.In"), branch("a.Out"), "long"]).to_string();
+    let schema = record(&format!(r#"{{"name": "e", "type": {union}}}"#));
+
+    let columns = "e:json kind:text:type_of='e' root:text:type_of='.'";
+    assert_eq!(read_payload(&schema, columns, b"\x04\x02"), r#"{"$type":"a.Out","n":1}|a.Out|R"#);
+    assert_eq!(read_payload(&schema, columns, b"\x06\x02"), "1|long|R");
+    assert_eq!(read_payload(&schema, columns, b"\x00"), "-|-|R");
+    assert_eq!(read_payload(&union, "n:int kind:text:type_of='.'", b"\x02\x02"), "1|a.In");
+    assert_eq!(read_payload(&union, "value:json:optional=true", b"\x02\x02"), r#"{"$type":"a.In","n":1}"#);
+}

@@ -124,3 +124,29 @@ fn corrupt_and_oversized_messages_are_errors() {
         assert_has(&read_message(SCHEMA, "id:int", &[0], &payload), expected);
     }
 }
+
+#[test]
+fn a_number_finds_its_field_under_any_name_but_only_in_its_type() {
+    let schema = "syntax = 'proto3'; message M { int64 b = 1; int64 a = 2; M new = 3; } message Other { int64 x = 1; }";
+    let columns = "a:int:number=1 b:int:number=2 old.c:int:number='3.1'";
+    let reader = create_reader("protobuf", "message_types = ['M']", columns, schema);
+
+    let payload = [&[0], &encode(schema, "M", "b: 1 a: 2 new { b: 3 }")[..]].concat();
+    assert_eq!(read(&reader, None, Some(&frame(1, &payload))), "1|2|3");
+    assert_has(&read(&reader, None, Some(&frame(1, b"\x02\x02\x08\x01"))), "has no field `a`");
+}
+
+#[test]
+fn indexes_that_fit_two_types_need_the_convention_of_the_producer() {
+    let schema = "syntax = 'proto3'; message E { map<string, string> tags = 1; \
+                  message Credit { int64 n = 1; } message Debit { int64 n = 1; bool fee = 2; } }";
+    for (keys, payload, expected) in [
+        ("", b"\x08\x07", "can mean `E.Debit` or `E.Credit`"),
+        ("", b"\x10\x01", "E.Debit|0"),
+        ("registry.message_indexes = 'without_maps'", b"\x08\x07", "E.Debit|7"),
+        ("registry.message_indexes = 'with_maps'", b"\x08\x07", "E.Credit|7"),
+    ] {
+        let reader = create_reader("protobuf", keys, "t:text:type_of='.' n:int", schema);
+        assert_has(&read(&reader, None, Some(&frame(1, &[&[4, 0, 2], &payload[..]].concat()))), expected);
+    }
+}

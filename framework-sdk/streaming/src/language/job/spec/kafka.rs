@@ -243,11 +243,13 @@ impl KafkaTopic {
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
         let (from, start) = start::read_from(section);
         let format = section.choice("format", &MessageFormat::NAMES, Some(MessageFormat::Json));
+        let cluster = KafkaCluster::read(section);
+        let topic = read_topic(section);
         Self {
-            cluster: KafkaCluster::read(section),
-            topic: read_topic(section),
+            cluster,
+            decoding: MessageDecoding::read(section, format, &topic),
+            topic,
             format,
-            decoding: MessageDecoding::read(section, format),
             taken: Vec::new(),
             skip_tombstones: section.boolean("skip_tombstones", false),
             from,

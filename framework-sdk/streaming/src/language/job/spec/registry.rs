@@ -4,6 +4,7 @@
 //! latest version, so a batch gives the same rows whenever it runs.
 
 mod changes;
+mod identity;
 mod output;
 mod semantic_type;
 
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use reqwest::Url;
 
 pub(crate) use self::changes::{Debezium, UNCHANGED_VALUE, list_unchanged_forms};
+pub(crate) use self::identity::{FieldIdentity, WHOLE_MESSAGE};
 pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;
 use super::kafka::{MessageFormat, Taken};
@@ -53,6 +55,12 @@ pub struct MessageDecoding {
     pub(crate) bad_schema_ids: Vec<String>,
     /// The job stops once a schema has failed on this many messages without decoding any.
     pub(crate) max_undecodable: u64,
+    /// The subjects in which the schemas of keys and of values are looked up. Empty for none.
+    pub(crate) subjects: [String; 2],
+    /// Whether Protobuf's message indexes count the types that `map` fields imply. `None` if that is unknown.
+    pub(crate) counts_maps: Option<bool>,
+    /// The types of message that the columns were written for. Empty for any.
+    pub(crate) message_types: Vec<String>,
     /// `None` if keys are text.
     pub(crate) key_format: Option<MessageFormat>,
     pub(crate) debezium: Option<Debezium>,
@@ -65,6 +73,7 @@ pub struct MessageDecoding {
 pub(crate) struct FieldOptions {
     /// Other names of the field.
     pub(crate) aliases: Vec<String>,
+    pub(crate) identity: FieldIdentity,
     /// The value for messages that lack the field.
     pub(crate) default: Option<Value>,
     /// The meaning of a field whose schema states none.
@@ -190,7 +199,7 @@ fn read_urls(section: &mut Section<'_>) -> Vec<Url> {
 
 impl MessageDecoding {
     /// Reads the keys of a source whose values have `format`.
-    pub(crate) fn read(section: &mut Section<'_>, format: MessageFormat) -> Self {
+    pub(crate) fn read(section: &mut Section<'_>, format: MessageFormat, topic: &str) -> Self {
         let debezium = Debezium::read(section, format);
         let key_formats = [
             ("text", None),
@@ -218,7 +227,17 @@ impl MessageDecoding {
         if !needs_registry && !formats.contains(&Some(MessageFormat::JsonSchema)) {
             section.report("registry", "has no effect; set `format` to `avro`, `protobuf` or `json_schema`");
         }
+        decoding.message_types = section.texts("message_types", identity::MAX_TYPES).unwrap_or_default();
         section.section("registry", |section| {
+            let subject = section.optional_text("subject");
+            decoding.subjects = ["key", "value"].map(|part| match &subject {
+                Some(context) if context.ends_with(':') => format!("{context}{topic}-{part}"),
+                Some(subject) => subject.clone(),
+                None => format!("{topic}-{part}"),
+            });
+
+            let conventions = [("with_maps", Some(true)), ("without_maps", Some(false))];
+            decoding.counts_maps = section.choice("message_indexes", &conventions, Some(None));
             decoding.registry = Some(SchemaRegistry::read(section));
             decoding.bad_schema_ids = section.texts("bad_schema_ids", MAX_BAD_SCHEMA_IDS).unwrap_or_default();
             decoding.max_undecodable = section.integer("max_undecodable", 10, 1, 1 << 40);
@@ -246,7 +265,9 @@ impl MessageDecoding {
         let encoding = if self.debezium.is_some() { BytesEncoding::Hex } else { BytesEncoding::Utf8 };
         let encodings =
             [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
+        let identity = FieldIdentity::read(section, self, part, format);
         self.fields.push(FieldOptions {
+            identity,
             aliases: section.texts("aliases", MAX_ALIASES).unwrap_or_default(),
             default: read_default(section, kind),
             semantic_type: SemanticType::read(section),

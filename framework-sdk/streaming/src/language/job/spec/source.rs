@@ -283,6 +283,7 @@ fn read_columns(
         receiver.taken = vec![Taken::Value; columns.len()];
     }
     if let Input::Kafka(topic) = input {
+        topic.decoding.check_numbers(section, &columns, &topic.taken);
         topic.decoding.check_columns(section, &topic.taken);
     }
     if columns.is_empty() {

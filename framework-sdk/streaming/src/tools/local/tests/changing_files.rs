@@ -1,6 +1,8 @@
 //! In-process engine tests: files that move after planning, the late rule of finite jobs, the idle timeout, and the
 //! notes in the status.
 
+mod absences;
+
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -79,8 +81,10 @@ async fn a_column_that_no_json_record_has_is_reported() {
     let lines = "{\"t\":1,\"key\":\"a\"}\n".repeat(15);
     fs::write(fixture.input("a.jsonl"), format!("{lines}{{\"t\":1,\"n\":null}}\n{lines}")).unwrap();
     fixture.run_to_end(&[]).await.unwrap();
-    let notes = serde_json::json!(["these declared columns are in no JSON record, and always null: `k`"]);
-    assert_eq!(fixture.stored_register().await["notes"], notes);
+    let stored = fixture.stored_register().await;
+    assert_eq!(stored["notes"][0], "these declared columns are in no JSON record, and always null: `k`");
+    assert!(stored["notes"][1].as_str().unwrap().ends_with(": `n` in 30"), "{stored}");
+    assert_eq!(stored["problems"][0]["kind"], "missing_member");
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests of jobs with a schema registry, a fake broker and a mock registry: outages, wrong registries and Avro output.
 
+mod evolution;
 mod init;
 mod real;
 

@@ -38,9 +38,12 @@ pub(super) fn judge(
         let table = tables.entry(name.clone()).or_default();
         add_usage(table, *usage, now_ms);
         if let Some((usual, percent)) = judge_version(table) {
+            let message = format!(
+                "since lookup table `{name}` changed, {percent}% of the records have no match, up from {usual}%"
+            );
             problems.raise(
                 UNMATCHED,
-                &format!("since lookup table `{name}` changed, {percent}% of the records have no match, up from {usual}%"),
+                &message,
                 "write the complete table again, or run `tepui stream dismiss` if the change is intended",
             );
         }

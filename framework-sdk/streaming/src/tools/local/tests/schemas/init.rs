@@ -29,7 +29,7 @@ pub(super) async fn run_inferred(text: &str, dir: &Path) -> Result<Vec<Value>, S
 }
 
 impl Fixture {
-    fn infer(&self, flatten: bool) -> Result<InferredJob, String> {
+    pub(super) fn infer(&self, flatten: bool) -> Result<InferredJob, String> {
         infer(&self.broker.servers(), "in", Some(&self.registry.url()), self.dir.path(), flatten)
     }
 
