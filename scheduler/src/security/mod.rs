@@ -30,7 +30,7 @@ pub(crate) mod state;
 mod tests;
 mod tokens;
 mod transitions;
-mod users;
+pub(crate) mod users;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -6,7 +6,7 @@ use tepui_http::join::UserSupport;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_proto::{role_user, v1};
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::{DriverRecord, Preset, TokenKind, TokenRecord, UserRecord};
+use tepui_scheduler_core::registry::{DriverRecord, MAX_USERS, Preset, TokenKind, TokenRecord, UserRecord};
 
 use super::messages::{CreateToken, Handover, Revocation};
 use super::{handover, separation, tokens, users};
@@ -181,4 +181,24 @@ fn agents_are_reported_only_to_the_submitters_that_they_affect() {
         let warns = |user| separation::describe_agents(support, &split("h"), &[user]).is_some();
         assert_eq!([warns(&named), warns(&derived)], expected, "{support:?}");
     }
+}
+
+#[test]
+fn a_full_table_forgets_a_revoked_user_unless_its_record_bars_something() {
+    let mut registry = Registry::default();
+    let mut put = |name: String, preset: Preset| {
+        let user = UserRecord { name: name.clone(), preset: preset as i32, ..Default::default() };
+        registry.security.users.insert(name.into(), Arc::new(user));
+    };
+    split("left owner password").into_iter().for_each(|name| put(name, Preset::Revoked));
+    (3..MAX_USERS).for_each(|number| put(number.to_string(), Preset::Reader));
+    add_driver(&mut registry, "job", "owner", "nobody");
+
+    let has_password = |name: &str| name == "password";
+    assert_eq!(users::list_forgettable(&registry, has_password), ["left"]);
+    assert_eq!(users::choose_evicted(&registry, "new", has_password).as_deref(), Some("left"));
+    assert_eq!(users::choose_evicted(&registry, "left", has_password), None);
+
+    registry.security.users.remove("3");
+    assert_eq!(users::choose_evicted(&registry, "new", has_password), None);
 }

@@ -80,7 +80,12 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         let mut change = delete_tokens(state, &|token| is_expired(token, now_ms));
         change.put_tokens.push(record.clone());
         if kind == TokenKind::User {
-            change.put_users.push(users::plan_principal(&app.applied_state.latest().registry, &request)?);
+            let registry = &app.applied_state.latest().registry;
+            let passwords = app.security.credentials();
+            change.put_users.push(users::plan_principal(registry, &request)?);
+            change
+                .delete_users
+                .extend(users::choose_evicted(registry, principal, |name| passwords.contains(name)));
         }
         Ok(Some(change))
     })

@@ -2,11 +2,13 @@
 //!
 //! A team is a principal without tokens of its own. Its members' tokens act as the team, which so owns their work.
 
+use std::collections::BTreeSet;
+
 use tepui_http::HttpError;
 use tepui_proto::role_user;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
-use tepui_scheduler_core::registry::{Preset, UserRecord};
+use tepui_scheduler_core::registry::{MAX_USERS, Preset, UserRecord};
 
 use super::api::conflict;
 use super::messages::CreateToken;
@@ -29,6 +31,33 @@ pub(super) fn describe(user: &UserRecord) -> String {
     let UserRecord { name, roles, unix_users, .. } = user;
     let preset = preset_name(user.preset());
     format!("{} {name} ({preset}, roles {roles:?}, Unix users {unix_users:?})", user.kind_name())
+}
+
+/// Returns the revoked users and teams whose records bar nothing: no driver, no framework and no password.
+pub(crate) fn list_forgettable(registry: &Registry, has_password: impl Fn(&str) -> bool) -> Vec<&str> {
+    let mut owners: BTreeSet<&str> =
+        registry.drivers.values().filter_map(|driver| driver.principal()).collect();
+    owners
+        .extend(registry.frameworks.values().filter_map(|record| record.info.as_ref()?.principal.as_deref()));
+
+    let revoked = registry.security.users.values().filter(|user| user.preset() == Preset::Revoked);
+    revoked
+        .map(|user| user.name.as_str())
+        .filter(|name| !owners.contains(name) && !has_password(name))
+        .collect()
+}
+
+/// Returns the record to delete, if a full table has no room for the principal `name`.
+pub(super) fn choose_evicted(
+    registry: &Registry,
+    name: &str,
+    has_password: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let users = &registry.security.users;
+    if users.len() < MAX_USERS || users.contains_key(name) {
+        return None;
+    }
+    list_forgettable(registry, has_password).pop().map(str::to_owned)
 }
 
 /// Returns the record of the user or team that the requested token acts as.

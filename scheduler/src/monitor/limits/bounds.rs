@@ -91,7 +91,7 @@ pub(super) const USERS: &Bound = &Bound {
     noun: "users and teams",
     unit: Unit::Count,
     consequence: "no user or team can be created",
-    remedy: "Add further people to teams, or reuse the names of revoked users.",
+    remedy: "Revoke those who have left, and remove their drivers. Members of teams do not count.",
     command: "tepui token list",
 };
 

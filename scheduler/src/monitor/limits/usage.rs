@@ -17,6 +17,7 @@ use crate::http::App;
 use crate::monitor::detect::Inputs;
 use crate::monitor::object::{Right, Subject};
 use crate::monitor::streams;
+use crate::security::users::list_forgettable;
 
 /// The register of a stream's `table` sink.
 const TABLE_KEY: &str = "output";
@@ -66,6 +67,13 @@ pub(super) fn measure_registry(inputs: Inputs<'_>) -> Vec<Usage> {
     usages
 }
 
+pub(super) fn measure_users(app: &App, registry: &Registry) -> Usage {
+    let passwords = app.security.credentials();
+    let forgettable = list_forgettable(registry, |name| passwords.contains(name));
+    let used = registry.security.users.len() - forgettable.len();
+    Usage::new(bounds::USERS, &Subject::cluster(), used as u64, MAX_USERS as u64)
+}
+
 fn of_role(bound: &'static Bound, role: &str, used: u64, limit: Option<u64>) -> Option<Usage> {
     Some(Usage::new(bound, &Subject::role(role, Right::Quotas), used, limit?))
 }
@@ -78,7 +86,6 @@ fn measure_security(Inputs { registry, now_ms, .. }: Inputs<'_>) -> Vec<Usage> {
     let tables = [
         (bounds::HOSTS, state.hosts.len(), MAX_HOSTS),
         (bounds::TOKENS, tokens.count(), MAX_TOKENS),
-        (bounds::USERS, state.users.len(), MAX_USERS),
         (bounds::SECRETS, state.secrets.len(), MAX_SECRETS),
         (bounds::SECRET_BYTES, secret_bytes, MAX_TOTAL_SECRET_BYTES),
     ];

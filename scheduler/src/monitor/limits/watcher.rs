@@ -71,6 +71,7 @@ impl LimitWatcher {
         if self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
             let monitor = &app.stats.monitor;
             let mut usages = usage::measure_registry(inputs);
+            usages.push(usage::measure_users(app, inputs.registry));
             usages.extend(usage::measure_checkpoints(app, inputs.registry));
             usages.extend(usage::measure_artifacts(app, inputs.registry));
             let mut expiries = list_expiries(&inputs.registry.security, &lock(&monitor.certificates));
