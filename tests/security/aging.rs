@@ -1,15 +1,21 @@
 //! What a cluster meets with age: changed passwords, replaced and deleted work, stores that fill, and retired hosts.
 
 use std::fs;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::post;
 use serde_json::Value;
 use tepui::cluster::Options;
 use tepui_streaming::receiver::{RECEIVERS_KEY, list_receivers};
-use tepui_streaming::testing::Postgres;
+use tepui_streaming::testing::{Broker, Postgres};
 use tepui_testkit::run_command;
 use tepui_tests::harness::{self, TestCluster, eventually};
 use tepui_tls::{CA_LIFETIME, Ca, unix_now};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::harness::{TEPUI, User, https, task_user};
 
@@ -22,6 +28,7 @@ struct Cluster {
 impl Cluster {
     async fn start(master_flags: &str) -> Result<Self> {
         let mut options = Options { secure: true, ..harness::options(TEPUI, 1, 1) };
+        options.resources = "cpus:4;mem:4096;disk:4096;ports:[31000-32000]".to_owned();
         options.master_args.extend(master_flags.split_whitespace().map(str::to_owned));
         let test = harness::start(options).await?;
         harness::wait_for_feature_level(&test.cluster).await?;
@@ -117,6 +124,57 @@ async fn a_changed_password_stalls_a_stream_until_its_secret_is_set() -> Result<
     cluster.set_secret("new").await?;
     eventually("all rows", || has_rows("1 2 3")).await?;
     cluster.wait_for_problem("numbers", false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_passwords_of_kafka_and_a_webhook_stall_their_streams_until_the_secrets_are_set() -> Result<()>
+{
+    let Broker::Fake(broker) = Broker::fake().await else { unreachable!() };
+    broker.create_topic("rows", 1);
+    broker.require_sasl_plain("u", "right");
+
+    let rows = Arc::new(Mutex::new(String::new()));
+    let received = Arc::clone(&rows);
+    let accept = move |headers: HeaderMap, body: String| {
+        // This is `u:right`.
+        if headers["authorization"] != "Basic dTpyaWdodA==" {
+            return std::future::ready(StatusCode::UNAUTHORIZED);
+        }
+        received.lock().unwrap().push_str(&body);
+        std::future::ready(StatusCode::OK)
+    };
+    let router: Router = Router::new().route("/", post(accept));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let mut server = JoinSet::new();
+    server.spawn(async move { axum::serve(listener, router).await });
+
+    let columns = "columns = [{ name = 'n', type = 'int' }]";
+    let kafka = format!(
+        "kind = 'kafka'\nbrokers = '{}'\ntopic = 'rows'\nuser = 'u'\nmechanism = 'plain'\npassword_secret = 'db'",
+        broker.bootstrap_servers()
+    );
+    let http = "kind = 'http'\nlisten = '127.0.0.1:0'\ncopies = 1";
+    let webhook = format!("kind = 'webhook'\nurl = 'http://u@{address}/'\npassword_secret = 'hook'");
+
+    let cluster = Cluster::start("").await?;
+    cluster.set_secret("wrong").await?;
+    cluster.run("secret set hook --from-file value").await?;
+    for (name, source, sink) in [("numbers", http, &kafka), ("relay", kafka.as_str(), &webhook)] {
+        let job =
+            format!("name = '{name}'\nexecutors.count = 1\n[source]\n{source}\n{columns}\n[sink]\n{sink}");
+        cluster.write("job.toml", &job)?;
+        cluster.run("stream submit job.toml").await?;
+    }
+    cluster.send(1).await?;
+    cluster.wait_for_problem("waiting for its sink", true).await?;
+    cluster.wait_for_problem("waiting for its source", true).await?;
+
+    cluster.set_secret("right").await?;
+    cluster.wait_for_problem("check the user and password", true).await?;
+    cluster.run("secret set hook --from-file value").await?;
+    eventually("the row", || async { (*rows.lock().unwrap() == "{\"n\":1}\n").then_some(()) }).await?;
+    cluster.wait_for_problem("waiting for its", false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

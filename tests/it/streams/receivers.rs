@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -112,4 +113,35 @@ async fn a_sender_that_restarts_its_counter_is_a_problem_until_that_is_dismissed
     run_tepui(&masters, &["stream", "dismiss", "events", "reused_numbers"]).await?;
     assert!(!stream.status(&[]).await?.contains("reused_numbers"));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_deletes_a_wal_directory_only_after_the_removal_of_its_stream() -> anyhow::Result<()> {
+    let job = Job::from_toml_str(&format!(
+        "name = 'events'\nsink.kind = 'stdout'\nexecutors.count = 1\n{SOURCE}\ncopies = 1"
+    ))?;
+    let mut options = harness::stable_options(TEPUI, 1, 1);
+    options.agent_args.push("--gc-delay=1secs".to_owned());
+    let test = harness::start(options).await?;
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+
+    let client = test.operator()?;
+    let dir = eventually("a disk in the roster", || async {
+        let roster = client.state_get("events", "receivers").await.ok()?;
+        let roster: serde_json::Value = serde_json::from_slice(roster.value()).ok()?;
+        roster["disks"][0]["dir"].as_str().map(PathBuf::from)
+    })
+    .await?;
+    stream.stop().await?;
+
+    // Its removal shows that the agent has looked at both.
+    let namesake = dir.with_extension("0123abcd");
+    fs::create_dir(&namesake)?;
+    fs::write(namesake.join("lock"), "")?;
+    eventually("the removal of a namesake's directory", || async { (!namesake.exists()).then_some(()) })
+        .await?;
+    assert!(dir.exists());
+
+    run_tepui(&test.cluster.masters(), &["kill-driver", "events", "--remove"]).await?;
+    eventually("the removal of the directory", || async { (!dir.exists()).then_some(()) }).await
 }
