@@ -24,7 +24,7 @@ use crate::connectors::source::SourceError;
 use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Position;
-use crate::storage::problems::ProblemTracker;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::{MAX_READ_BYTES, MAX_REQUEST_BYTES};
@@ -36,6 +36,7 @@ const REPLICATION_DELAY: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of position entries that are kept for WALs on wiped or retired disks.
 const MAX_DEPARTED_WALS: usize = 32;
+const RECORDS_LOST: ProblemKind = ProblemKind("received_records_lost");
 
 /// Split enumerator for the WALs of one job.
 pub(crate) struct WalEnumerator {
@@ -56,6 +57,8 @@ pub(crate) struct WalEnumerator {
     is_stalled: bool,
     warned_at: Option<Instant>,
     watcher: WalWatcher,
+    /// A loss that has been skipped, and not reported yet.
+    skipped_loss: Option<String>,
 }
 
 impl WalEnumerator {
@@ -72,6 +75,7 @@ impl WalEnumerator {
             is_stalled: false,
             warned_at: None,
             watcher: WalWatcher::default(),
+            skipped_loss: None,
         }
     }
 
@@ -154,6 +158,7 @@ impl WalEnumerator {
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
         chunks.extend(updates);
         senders.report(&self.job.name, problems);
+        self.report_loss(problems);
         chunks.extend(senders.into_updates());
         let has_backlog = left.records == 0 || left.bytes == 0;
         Ok(Scan {
@@ -374,19 +379,24 @@ impl WalEnumerator {
     }
 
     /// Fails if there is a gap and the job may not skip it.
-    fn on_requests_lost(&self, gap: Option<&SequenceGap>) -> Result<(), SourceError> {
+    fn on_requests_lost(&mut self, gap: Option<&SequenceGap>) -> Result<(), SourceError> {
         match gap {
             Some(gap) if self.on_gap == OnGap::Fail => Err(SourceError::LostRequests {
                 sender: gap.sender.clone(),
                 from: gap.missing,
                 to: gap.found,
             }),
-            _ => Ok(()),
+            Some(gap) => {
+                self.skipped_loss =
+                    Some(format!("requests {} to {} of sender {}", gap.missing, gap.found - 1, gap.sender));
+                Ok(())
+            }
+            None => Ok(()),
         }
     }
 
     /// Handles a WAL whose replicas are all lost.
-    fn on_wal_lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
+    fn on_wal_lost(&mut self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
         if from >= to {
             return Ok(());
         }
@@ -394,7 +404,19 @@ impl WalEnumerator {
             return Err(SourceError::LostLog { log: log.to_owned(), from, to });
         }
         warn!(log, from, to, "received records are lost; skipping them");
+        self.skipped_loss = Some(format!("bytes {from} to {to} of WAL {log}"));
         Ok(())
+    }
+
+    fn report_loss(&mut self, problems: &ProblemTracker) {
+        if let Some(loss) = self.skipped_loss.take() {
+            let message = format!("the job has skipped missing records, most recently {loss}");
+            let remedy = format!(
+                "send them as new requests if you can, then run `tepui stream dismiss {} {}`",
+                self.job.name, RECORDS_LOST.0
+            );
+            problems.raise(RECORDS_LOST, &message, &remedy);
+        }
     }
 
     /// Returns why some input is unreadable, if any is, and logs it periodically.
@@ -578,6 +600,21 @@ mod tests {
             unreachable: (0..unreachable).map(on_agent).collect(),
             ..WalListing::default()
         }
+    }
+
+    #[tokio::test]
+    async fn a_skipped_loss_is_a_problem_until_it_is_dismissed() {
+        let mut enumerator = create_enumerator(2);
+        let problems = ProblemTracker::default();
+        enumerator.on_gap = OnGap::Skip;
+
+        enumerator.on_wal_lost("x", 3, 9).unwrap();
+        enumerator.report_loss(&problems);
+        assert!(problems.list()[0].to_string().contains("bytes 3 to 9 of WAL x"));
+
+        problems.clear(RECORDS_LOST);
+        enumerator.report_loss(&problems);
+        assert!(problems.list().is_empty());
     }
 
     #[tokio::test]
