@@ -14,6 +14,7 @@ use super::target::BackupTarget;
 use crate::http::App;
 use crate::runtime::role::Role;
 
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// An attempt is reported once it has run for an interval, within these bounds.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,12 +81,32 @@ pub(crate) async fn follow_schedule(app: Arc<App>, schedule: BackupSchedule) {
 
         // An attempt outlasts the leadership, so a target that hangs holds at most one thread.
         let mut delay = resume_series(&app, &schedule, &series).await;
-        while tokio::time::timeout(delay, role.wait_for(|role| !is_serving(role))).await.is_err() {
+        loop {
+            let deposed = async { role.wait_for(|role| !is_serving(role)).await.is_ok() };
+            tokio::select! {
+                biased;
+                _ = deposed => break,
+                () = tokio::time::sleep(delay) => {}
+                () = wait_for_new_keys(&app) => {}
+            }
             delay = run_attempt(&app, &schedule, &series).await;
         }
 
         *lock(&app.stats.backups) = ScheduleStatus::default();
         if role.has_changed().is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns once the newest backup has outdated keys. A failed attempt has its own delay.
+async fn wait_for_new_keys(app: &App) {
+    loop {
+        tokio::time::sleep(KEY_CHECK_INTERVAL).await;
+
+        let status = lock(&app.stats.backups).clone();
+        let registry = &app.applied_state.latest().registry;
+        if status.error.is_none() && status.newest.is_some_and(|newest| newest.has_outdated_keys(registry)) {
             return;
         }
     }

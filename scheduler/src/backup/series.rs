@@ -7,6 +7,8 @@ use std::io;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::AuthorityRecord;
 
 use super::Coverage;
 use super::target::{BackupContent, BackupTarget, PARTIAL_SUFFIX};
@@ -37,6 +39,14 @@ pub(crate) struct VerifiedBackup {
     pub(crate) warnings: Vec<String>,
     /// It lacks something that belongs in a backup. A checkpoint outside the cluster is its owner's choice.
     pub(crate) is_incomplete: bool,
+    authorities: Vec<AuthorityRecord>,
+}
+
+impl VerifiedBackup {
+    /// Returns whether the CA or the sealing key has changed since, so that a restore would not fit the hosts.
+    pub(super) fn has_outdated_keys(&self, registry: &Registry) -> bool {
+        self.authorities != registry.security.settings.authorities
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +98,8 @@ impl BackupSeries {
 
         let location = format!("{}/{name}", self.target.location().trim_end_matches('/'));
         let is_incomplete = files.warnings.len() > Coverage::assess(&registry).external_checkpoints;
-        Ok(VerifiedBackup { id, location, is_incomplete, warnings: files.warnings })
+        let authorities = registry.security.settings.authorities.clone();
+        Ok(VerifiedBackup { id, location, is_incomplete, authorities, warnings: files.warnings })
     }
 
     /// Returns the backups whose names have this further suffix, oldest first.

@@ -12,6 +12,7 @@ use serde_json::json;
 use tepui_proto::artifact::ArtifactId;
 use tepui_raft_store::{NewCluster, Peer};
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::AuthorityRecord;
 
 use super::archive::ArchiveWriter;
 use super::schedule::find_delay;
@@ -110,6 +111,21 @@ async fn only_verified_backups_displace_older_ones_of_their_cluster_whatever_the
         series.prune(&series.add(id(index), to_content(&archive)).unwrap(), 1).unwrap();
     }
     assert_eq!([10, 11, 20, 21].map(|index| series.contains(id(index)).unwrap()), [false, true, false, true]);
+}
+
+#[tokio::test]
+async fn a_new_ca_outdates_a_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let [_, archive] = create_backups(dir.path()).await;
+    let target = Arc::new(BackupDirectory(dir.path().join("backups")));
+    let series = BackupSeries { target, cluster_id: "c".to_owned() };
+    let id = BackupId { index: 1, unix_seconds: 1, omits_files: false };
+    let backup = series.add(id, to_content(&archive)).unwrap();
+
+    let mut registry = Registry::default();
+    assert!(!backup.has_outdated_keys(&registry));
+    Arc::make_mut(&mut registry.security.settings).authorities.push(AuthorityRecord::default());
+    assert!(backup.has_outdated_keys(&registry));
 }
 
 #[test]
