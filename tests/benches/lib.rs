@@ -13,6 +13,7 @@ mod queue;
 mod scheduling;
 mod spark;
 mod streaming;
+mod volumes;
 
 pub use tepui_tests::figure::Figure;
 
@@ -27,8 +28,8 @@ pub struct Settings {
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts` and
-    /// `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`
+    /// and `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
@@ -56,7 +57,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 46] = [
+pub const BENCHMARKS: [(&str, &str); 47] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -93,6 +94,7 @@ pub const BENCHMARKS: [(&str, &str); 46] = [
     ("short-tasks", "short-tasks"),
     ("job-memory", "job-memory"),
     ("python-jobs", "python-jobs"),
+    ("volumes", "volumes"),
     ("kafka", "kafka"),
     ("nexmark", "nexmark"),
     ("receivers", "receivers"),
@@ -158,6 +160,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
         "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
         "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
+        "volumes" => Box::pin(volumes::compare(settings)).await?,
         "kafka" => streaming::inputs::kafka(settings).await?,
         "receivers" => streaming::inputs::receivers(settings).await?,
         "nexmark" => streaming::nexmark::queries(settings).await?,

@@ -37,8 +37,8 @@ struct Arguments {
     /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
-    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts` and
-    /// `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`
+    /// and `short-tasks`, three by default; and of `workloads`, `latency`, `idle` and `many-streams`, one by default.
     #[arg(long)]
     rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
