@@ -3,7 +3,7 @@
 //! `GET` exports them, and `PUT` fills them if they are empty. Neither works while a task has them. The client needs
 //! the right to destroy the volumes, and to run tasks as the owner of each file or as root.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes};
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use nix::unistd::{Uid, User};
 use tepui_agent_core::{Agent, VolumeName, volume_of};
 use tepui_http::auth::AccessCheck;
@@ -37,6 +37,9 @@ use crate::volumes::{self, archive};
 
 pub(super) const MAX_CONCURRENT_TRANSFERS: usize = 4;
 const QUEUED_CHUNKS: usize = 8;
+/// A request arrives in chunks of at most 64 KiB. Waking a thread for each would cost more than writing it.
+const CHUNKS_PER_BATCH: usize = 16;
+const QUEUED_BATCHES: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the rest of a refused upload is read, so that the client gets the response instead of a reset.
 const LINGER_TIME: Duration = Duration::from_secs(2);
@@ -235,19 +238,23 @@ impl Write for Download {
 /// The body of a request, for a blocking thread.
 struct Upload {
     /// `None` marks the regular end.
-    chunks: mpsc::Receiver<Option<Bytes>>,
-    current: Option<Bytes>,
+    batches: mpsc::Receiver<Option<VecDeque<Bytes>>>,
+    current: Option<VecDeque<Bytes>>,
     is_interrupted: bool,
 }
 
 impl Upload {
     fn start(app: &AppState, body: Body) -> Self {
-        let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
-        let mut stream = body.into_data_stream();
+        let (sender, batches) = mpsc::channel(QUEUED_BATCHES);
+        let chunks = futures::stream::try_unfold(body.into_data_stream(), |mut body| async move {
+            let chunk = timeout(STALL_TIMEOUT, body.try_next()).await.map_err(axum::Error::new)??;
+            Ok::<_, axum::Error>(chunk.map(|chunk| (chunk, body)))
+        });
+        let mut stream = Box::pin(chunks.try_chunks(CHUNKS_PER_BATCH));
         let forward = async move {
-            while let Ok(Ok(chunk)) = timeout(STALL_TIMEOUT, stream.next()).await.map(Option::transpose) {
-                let is_end = chunk.is_none();
-                if sender.send(chunk).await.is_err() || is_end {
+            while let Ok(batch) = stream.try_next().await {
+                let is_end = batch.is_none();
+                if sender.send(batch.map(VecDeque::from)).await.is_err() || is_end {
                     let discard = async { while let Some(Ok(_)) = stream.next().await {} };
                     let _unfinished = timeout(LINGER_TIME, discard).await;
                     return;
@@ -255,21 +262,30 @@ impl Upload {
             }
         };
         app.tracker.spawn(app.stop.clone().run_until_cancelled_owned(forward));
-        Self { chunks, current: Some(Bytes::new()), is_interrupted: false }
+        Self { batches, current: Some(VecDeque::new()), is_interrupted: false }
     }
 }
 
 impl Read for Upload {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.current.as_ref().is_some_and(Bytes::is_empty) {
-            let next = self.chunks.blocking_recv();
-            self.is_interrupted = next.is_none();
-            self.current = next.ok_or_else(|| io::Error::other("the upload was interrupted"))?;
-        }
+        let mut filled = 0;
+        while filled < buffer.len()
+            && let Some(batch) = &mut self.current
+        {
+            let Some(chunk) = batch.front_mut() else {
+                let next = self.batches.blocking_recv();
+                self.is_interrupted = next.is_none();
+                self.current = next.ok_or_else(|| io::Error::other("the upload was interrupted"))?;
+                continue;
+            };
 
-        let Some(chunk) = &mut self.current else { return Ok(0) };
-        let length = chunk.len().min(buffer.len());
-        chunk.copy_to_slice(&mut buffer[..length]);
-        Ok(length)
+            let length = chunk.len().min(buffer.len() - filled);
+            chunk.copy_to_slice(&mut buffer[filled..filled + length]);
+            filled += length;
+            if chunk.is_empty() {
+                batch.pop_front();
+            }
+        }
+        Ok(filled)
     }
 }

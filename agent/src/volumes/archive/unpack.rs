@@ -4,12 +4,14 @@
 //! through a symlink. A directory gets its owner, mode and time after its last entry.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, Read, Write};
+use std::num::NonZeroU64;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, lsetxattr, mknodat, utimensat,
+    Advice, AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, fadvise, lsetxattr, mknodat,
+    utimensat,
 };
 use tar::EntryType;
 
@@ -21,6 +23,10 @@ use super::format::{
 /// What each entry counts against a volume's size besides its content, so that empty files are limited too.
 const ENTRY_BYTES: u64 = 16;
 const DIRECTORY_BYTES: u64 = 512;
+/// The disk gets a file in pieces of this size while the copy goes on, which shortens the final sync.
+const WRITEBACK_BYTES: u64 = 8 << 20;
+/// Smaller files are left to the kernel, which writes many at once.
+const MIN_WRITEBACK_BYTES: u64 = 256 << 10;
 
 /// Where one volume is unpacked.
 pub(crate) struct Destination {
@@ -48,6 +54,7 @@ struct Unpacker<'a> {
     free_bytes: u64,
     /// The directories from the root to the latest entry.
     open_dirs: Vec<(PathBuf, Option<Attributes>)>,
+    buffer: Vec<u8>,
 }
 
 /// Unpacks and verifies an archive. After an error, the directories have a part of it.
@@ -64,6 +71,7 @@ pub(crate) fn unpack(
         root: PathBuf::new(),
         free_bytes: 0,
         open_dirs: Vec::new(),
+        buffer: vec![0; BUFFER_BYTES],
     };
     read_entries(source, &mut |entry, meter| {
         let name = entry.path()?.into_owned();
@@ -109,12 +117,7 @@ impl Unpacker<'_> {
                 return Ok(());
             }
             EntryType::Link => return self.add_hard_link(&target, &path),
-            EntryType::Regular => {
-                let capacity = content_bytes.min(BUFFER_BYTES as u64) as usize;
-                let mut file = BufWriter::with_capacity(capacity, File::create_new(&path)?);
-                io::copy(entry, &mut file)?;
-                file.flush()?;
-            }
+            EntryType::Regular => self.write_file(entry, &path)?,
             // The library would take a name with a final slash for a directory, and accept a symlink in its place.
             EntryType::GNUSparse if !entry.path_bytes().ends_with(b"/") => drop(entry.unpack(&path)?),
             EntryType::Symlink => symlink(target, &path)?,
@@ -122,6 +125,27 @@ impl Unpacker<'_> {
             _ => return Err(invalid("a volume cannot have a file of this type")),
         }
         attributes.apply(&path)
+    }
+
+    fn write_file(&mut self, content: &mut dyn Read, path: &Path) -> io::Result<()> {
+        let mut file = File::create_new(path)?;
+        let mut start = 0;
+        let mut pending = 0;
+        loop {
+            let length = content.read(&mut self.buffer)?;
+            file.write_all(&self.buffer[..length])?;
+            pending += length as u64;
+
+            let threshold = if length == 0 { MIN_WRITEBACK_BYTES } else { WRITEBACK_BYTES };
+            if pending >= threshold {
+                // This starts the writeback of dirty pages, and does not wait for it.
+                let _only_a_hint = fadvise(&file, start, NonZeroU64::new(pending), Advice::DontNeed);
+                start += std::mem::take(&mut pending);
+            }
+            if length == 0 {
+                return Ok(());
+            }
+        }
     }
 
     fn begin_volume(&mut self, name: &Path, attributes: Option<Attributes>) -> io::Result<()> {
