@@ -8,6 +8,8 @@ mod error;
 mod files;
 mod keys;
 pub(crate) mod replay;
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::io::{self, BufReader, Read};
