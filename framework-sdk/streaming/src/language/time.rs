@@ -3,6 +3,7 @@
 //! `jiff` provides the calendar, time zones and `strftime` patterns. RFC 3339 text is handled here, because timestamps
 //! cover more years than its types, and the accepted spellings must not change with the library.
 
+pub(crate) mod fields;
 mod format;
 mod spelling;
 mod zone;
@@ -73,6 +74,15 @@ fn parse_rfc3339(text: &str) -> Option<PreciseTime> {
         _ => parse_offset(rest)?,
     };
     Some(PreciseTime { ms: local.ms - i64::from(offset_minutes) * 60_000, ..local })
+}
+
+/// Adds midnight and the UTC offset to the text of a timestamp that lacks them.
+pub(crate) fn to_utc_timestamp(text: &str) -> String {
+    match text.get(10..) {
+        None | Some("") => format!("{text} 00:00Z"),
+        Some(time) if time.contains(['Z', 'z', '+', '-']) || time.ends_with("UTC") => text.to_owned(),
+        Some(_) => format!("{text}Z"),
+    }
 }
 
 /// Formats as `2013-01-01T10:00:00Z`, with milliseconds only if they are nonzero.

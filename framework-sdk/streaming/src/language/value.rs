@@ -2,6 +2,7 @@
 //!
 //! Parsing an `int` or a `decimal` never rounds: text with a digit that the type cannot hold is rejected.
 
+pub(crate) mod decimal;
 mod float;
 mod interval;
 mod json;
@@ -14,6 +15,7 @@ use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::decimal::scaled_decimal;
 pub use self::float::Float;
 pub use self::interval::Interval;
 pub(crate) use self::json::write_json_string;
@@ -29,6 +31,8 @@ const DECIMAL_ONE: i128 = 1_000_000;
 const DECIMAL_WHOLE_LIMIT: i128 = 1_000_000_000_000;
 /// Exclusive bound on the magnitude of a decimal, in millionths.
 pub(crate) const DECIMAL_LIMIT: i128 = DECIMAL_WHOLE_LIMIT * DECIMAL_ONE;
+/// The same for a decimal that an expression computes. Its 20 digits before the point hold every `int`.
+pub(crate) const COMPUTED_LIMIT: i128 = 10_i128.pow(20) * DECIMAL_ONE;
 
 /// The type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +55,45 @@ pub enum Type {
     Interval,
     /// Any JSON value.
     Json,
+    // The decimals with a declared scale. A variant with a field would break programs that cast a `Type` to an integer.
+    #[serde(rename = "decimal(38,0)")]
+    Decimal0,
+    #[serde(rename = "decimal(38,1)")]
+    Decimal1,
+    #[serde(rename = "decimal(38,2)")]
+    Decimal2,
+    #[serde(rename = "decimal(38,3)")]
+    Decimal3,
+    #[serde(rename = "decimal(38,4)")]
+    Decimal4,
+    #[serde(rename = "decimal(38,5)")]
+    Decimal5,
+    #[serde(rename = "decimal(38,6)")]
+    Decimal6,
+    #[serde(rename = "decimal(38,7)")]
+    Decimal7,
+    #[serde(rename = "decimal(38,8)")]
+    Decimal8,
+    #[serde(rename = "decimal(38,9)")]
+    Decimal9,
+    #[serde(rename = "decimal(38,10)")]
+    Decimal10,
+    #[serde(rename = "decimal(38,11)")]
+    Decimal11,
+    #[serde(rename = "decimal(38,12)")]
+    Decimal12,
+    #[serde(rename = "decimal(38,13)")]
+    Decimal13,
+    #[serde(rename = "decimal(38,14)")]
+    Decimal14,
+    #[serde(rename = "decimal(38,15)")]
+    Decimal15,
+    #[serde(rename = "decimal(38,16)")]
+    Decimal16,
+    #[serde(rename = "decimal(38,17)")]
+    Decimal17,
+    #[serde(rename = "decimal(38,18)")]
+    Decimal18,
 }
 
 impl Type {
@@ -73,12 +116,12 @@ impl Type {
             "date" => Self::Date,
             "interval" => Self::Interval,
             "json" => Self::Json,
-            _ => return None,
+            _ => return decimal::parse_size(name).map(|(_, scale)| Self::with_scale(scale.into())),
         })
     }
 
     pub(crate) fn is_number(self) -> bool {
-        matches!(self, Self::Int | Self::Decimal | Self::Float)
+        matches!(self, Self::Int | Self::Float) || self.is_decimal()
     }
 
     /// Returns whether equal values can be written differently, as `1 day` and `24:00:00` are.
@@ -110,6 +153,7 @@ impl Type {
             Self::Date => time::parse_date(text.trim()).map(Value::Date),
             Self::Interval => Interval::parse(text).map(Value::Interval),
             Self::Json => Value::parse_json(text),
+            scaled_decimal!() => self.to_decimal(decimal::parse_units(text.trim(), self.places())?),
         }
     }
 }
@@ -127,6 +171,7 @@ impl fmt::Display for Type {
             Self::Date => "date",
             Self::Interval => "interval",
             Self::Json => "json",
+            scaled_decimal!() => return write!(f, "decimal({},{})", decimal::MAX_PRECISION, self.places()),
         })
     }
 }
@@ -150,6 +195,11 @@ pub enum Value {
     Interval(Interval),
     /// Valid JSON other than `null`, without white space between its tokens.
     Json(String),
+    /// A decimal with a declared scale, in units of its last place. All values of a column have the same scale.
+    ScaledDecimal {
+        scale: u8,
+        units: i128,
+    },
 }
 
 impl Value {
@@ -166,7 +216,7 @@ impl Value {
                 Some(*v as f64 / DECIMAL_ONE as f64)
             }
             // The division would round twice.
-            Self::Decimal(_) => self.to_text().parse().ok(),
+            Self::Decimal(_) | Self::ScaledDecimal { .. } => self.to_text().parse().ok(),
             Self::Float(v) => Some(v.get()),
             _ => None,
         }
@@ -202,8 +252,12 @@ impl Value {
             (Self::Int(_), Self::Decimal(_)) | (Self::Decimal(_), Self::Int(_)) => {
                 self.millionths().cmp(&other.millionths())
             }
-            (Self::Float(_), Self::Int(_) | Self::Decimal(_))
-            | (Self::Int(_) | Self::Decimal(_), Self::Float(_)) => {
+            (Self::ScaledDecimal { .. }, Self::Int(_) | Self::Decimal(_) | Self::ScaledDecimal { .. })
+            | (Self::Int(_) | Self::Decimal(_), Self::ScaledDecimal { .. }) => {
+                self.split_at_point().cmp(&other.split_at_point())
+            }
+            (Self::Float(_), Self::Int(_) | Self::Decimal(_) | Self::ScaledDecimal { .. })
+            | (Self::Int(_) | Self::Decimal(_) | Self::ScaledDecimal { .. }, Self::Float(_)) => {
                 self.to_f64().and_then(Float::new).cmp(&other.to_f64().and_then(Float::new))
             }
             (Self::Time(_), Self::TimeMicros(_) | Self::Date(_))
@@ -221,7 +275,8 @@ impl Value {
             Self::Null => {}
             Self::Bool(v) => out.push_str(if *v { "true" } else { "false" }),
             Self::Int(v) => out.push_str(itoa::Buffer::new().format(*v)),
-            Self::Decimal(v) => write_decimal(*v, out),
+            Self::Decimal(v) => write_decimal(*v, DECIMAL_ONE.unsigned_abs(), out),
+            Self::ScaledDecimal { scale, units } => write_decimal(*units, 10_u128.pow((*scale).into()), out),
             Self::Float(v) => {
                 // Writing to a String cannot fail.
                 let _ = write!(out, "{v}");
@@ -341,13 +396,14 @@ pub(crate) fn parse_decimal(text: &str) -> Option<i128> {
     ScaledNumber::parse(text, DECIMAL_DIGITS)?.to_exact().filter(|value| value.abs() < DECIMAL_LIMIT)
 }
 
-fn write_decimal(value: i128, out: &mut String) {
+/// Writes a number in units of `1 / one`.
+#[inline(always)]
+fn write_decimal(value: i128, one: u128, out: &mut String) {
     if value < 0 {
         out.push('-');
     }
 
     let magnitude = value.unsigned_abs();
-    let one = DECIMAL_ONE.unsigned_abs();
     let mut digits = itoa::Buffer::new();
     // Only a sum needs the slower 128-bit formatting.
     out.push_str(match u64::try_from(magnitude / one) {
@@ -365,6 +421,9 @@ fn write_decimal(value: i128, out: &mut String) {
 
 /// Returns `sum / count` in millionths, rounded half away from zero. `sum` is in units of `1 / scale`.
 pub(crate) fn average_millionths(sum: i128, scale: i128, count: u64) -> Option<i128> {
+    if scale == DECIMAL_ONE {
+        return divide_rounded(sum, count.into());
+    }
     divide_rounded(sum.checked_mul(DECIMAL_ONE)?, i128::from(count).checked_mul(scale)?)
 }
 
@@ -378,9 +437,10 @@ pub(crate) fn divide_rounded(dividend: i128, divisor: i128) -> Option<i128> {
     quotient.checked_add(if (dividend < 0) == (divisor < 0) { 1 } else { -1 })
 }
 
-/// Returns the scale of a type's integer representation: one million for decimals, otherwise one.
+/// Returns the scale of a type's integer representation: a power of ten for decimals, otherwise one.
+#[inline]
 pub(crate) fn scale_of(kind: Type) -> i128 {
-    if kind == Type::Decimal { DECIMAL_ONE } else { 1 }
+    10_i128.pow(kind.places())
 }
 
 /// The columns whose input had more digits of a second than their type holds, each with that type.

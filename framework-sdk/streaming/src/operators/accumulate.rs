@@ -15,7 +15,7 @@ use self::moments::Moments;
 use super::float_sum::FloatSum;
 use super::groups::DistinctValues;
 use super::sort::SortBuffer;
-use crate::language::job::{AggregateFunction, AggregateValue, Rules};
+use crate::language::job::{AggregateFunction, AggregateValue, Correction, Rules};
 use crate::language::value::{self, Type, Value};
 
 /// The scale of a computed decimal that is aggregated before it is rounded to a column's six places.
@@ -64,7 +64,10 @@ impl Accumulator {
         use AggregateFunction as Function;
         match spec.function {
             Function::Count => Self::Count(0),
-            Function::Sum if rules < Rules::V3 && matches!(spec.output, Type::Int | Type::Decimal) => {
+            Function::Sum
+                if !rules.applies(Correction::NullSums)
+                    && matches!(spec.output, Type::Int | Type::Decimal) =>
+            {
                 Self::Sum(0)
             }
             Function::Sum | Function::Avg => Self::empty_sum(spec.output),
@@ -119,7 +122,7 @@ impl Accumulator {
 
         let addend = match value {
             Some(Value::Int(v)) => i128::from(*v),
-            Some(Value::Decimal(v)) => *v,
+            Some(Value::Decimal(v) | Value::ScaledDecimal { units: v, .. }) => *v,
             _ => 0,
         };
         match (self, value) {
@@ -244,11 +247,15 @@ impl Accumulator {
         let value = match self {
             Self::Count(count) => Value::Int(i64::try_from(*count).unwrap_or(i64::MAX)),
             Self::Avg { count: 0, .. } => Value::Null,
+            Self::Avg { sum, count } if spec.output.declared_scale().is_some() => {
+                let divisor = if is_average { *count } else { 1 };
+                return divide_scaled(*sum, divisor.into(), scale, spec.output).ok_or(Overflow);
+            }
             Self::Avg { sum, count } if is_average => return Ok(average(*sum, *count, scale)),
             Self::Sum(sum) | Self::Avg { sum, .. } => to_sum(*sum, spec.output),
             Self::Min(value) | Self::Max(value) => value.clone(),
             Self::Floats(sum) if is_average => sum.mean().and_then(Value::float).unwrap_or(Value::Null),
-            Self::Floats(sum) if sum.is_empty() && rules >= Rules::V3 => Value::Null,
+            Self::Floats(sum) if sum.is_empty() && rules.applies(Correction::NullSums) => Value::Null,
             Self::Floats(sum) => Value::float(sum.sum()).ok_or(Overflow)?,
             Self::Distinct(values) => match spec.function {
                 AggregateFunction::CountDistinct => {
@@ -257,7 +264,7 @@ impl Accumulator {
                 AggregateFunction::StringAggDistinct => {
                     join(sort_distinct(values).iter().collect(), spec, scale)
                 }
-                _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::V3),
+                _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::default()),
             },
             Self::First(_) | Self::Last(_) => self.to_timed_value(),
             Self::Moments(moments) => moments.result(spec.function, scale)?,
@@ -296,7 +303,7 @@ impl Accumulator {
                 Some((*sum, i128::from(*count).checked_mul(scale).ok_or(Overflow)?))
             }
             // With the scale of a column, nothing is rounded.
-            _ => match self.result(spec, value::scale_of(Type::Decimal), Rules::V3)? {
+            _ => match self.result(spec, value::scale_of(Type::Decimal), Rules::default())? {
                 Value::Decimal(units) => Some((units, scale)),
                 _ => None,
             },
@@ -329,6 +336,14 @@ pub(super) fn round_to_column(value: Value, scale: i128) -> Value {
         }
         value => value,
     }
+}
+
+/// Returns `sum / divisor` as a value of `output`, which has at least the places of `scale`.
+fn divide_scaled(sum: i128, divisor: i128, scale: i128, output: Type) -> Option<Value> {
+    let factor = value::scale_of(output) / scale;
+    let rest = value::divide_rounded(sum % divisor * factor, divisor)?;
+    let units = (sum / divisor).checked_mul(factor)?.checked_add(rest)?;
+    Some(Value::ScaledDecimal { scale: output.declared_scale()?, units })
 }
 
 fn to_sum(sum: i128, kind: Type) -> Value {

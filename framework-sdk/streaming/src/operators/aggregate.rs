@@ -28,7 +28,7 @@ use super::pipeline::locate_precisely;
 use super::sliding_windows::{SlidingWindows, has_panes};
 use super::sort::Sorter;
 use crate::language::job::{
-    Aggregate, AggregateFunction, AggregateValue, Job, Rules, Selection, TimeFormat, Window,
+    Aggregate, AggregateFunction, AggregateValue, Correction, Job, Rules, Selection, TimeFormat, Window,
 };
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type, Value, scale_of};
@@ -100,6 +100,8 @@ pub(crate) struct Aggregator {
     precise_values: u64,
     /// The positions of the values that [`OutputOperators`] get unrounded.
     unrounded: Vec<usize>,
+    /// The positions of those that they get only rounded, because they write them as they are.
+    rounded: Vec<usize>,
     rules: Rules,
     precise_time: Option<PreciseTime>,
     /// In a running aggregate with expiry, how far a record may be ahead of the wall clock and keep its time.
@@ -131,7 +133,7 @@ impl PreciseTime {
             use AggregateFunction::{First, Last, StringAgg};
             matches!(value.function, First | Last | StringAgg)
         };
-        (job.rules >= Rules::V3 && spec.values.iter().any(is_ordered))
+        (job.rules.applies(Correction::CompactState) && spec.values.iter().any(is_ordered))
             .then_some(Self { column, ticks_per_ms })
     }
 }
@@ -179,11 +181,11 @@ impl Aggregator {
 
         let is_rounded = |position: &usize| {
             let value = &spec.values[*position];
-            value.output == Type::Decimal && (is_average(value) || scales[*position] == PRECISE_SCALE)
+            value.output.is_decimal() && (is_average(value) || is_precise(inputs[*position].value))
         };
         let only_writes_values = spec.selection.expressions.is_empty() && job.order.is_none();
-        let candidates = if only_writes_values { 0 } else { spec.values.len() };
-        let unrounded: Vec<usize> = (0..candidates).filter(is_rounded).collect();
+        let (rounded, unrounded): (Vec<usize>, Vec<usize>) =
+            (0..spec.values.len()).filter(is_rounded).partition(|_| only_writes_values);
         let ratios: Vec<usize> =
             precise_keys.iter().copied().chain(unrounded.iter().map(|value| keys.len() + value)).collect();
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));
@@ -205,6 +207,7 @@ impl Aggregator {
             scales,
             precise_values,
             unrounded,
+            rounded,
             rules: job.rules,
             precise_time: PreciseTime::find(job, &spec),
             max_ahead_ms,
@@ -455,6 +458,15 @@ impl Aggregator {
             let scale = self.scales[position];
             *value = layout
                 .with_accumulator(group, position, |partial| partial.result(spec, scale, self.rules))?;
+        }
+
+        for position in self.rounded.iter().copied().filter(|position| values[*position].is_decimal_zero()) {
+            let spec = &self.spec.values[position];
+            let scale = self.scales[position];
+            let terms = layout.with_accumulator(group, position, |partial| partial.to_ratio(spec, scale))?;
+            if terms.is_some_and(|(dividend, _)| dividend != 0) {
+                self.output.zeroed.add(&spec.name);
+            }
         }
 
         for (position, ratio) in self.unrounded.iter().copied().zip(ratios.chunks_exact_mut(2)) {

@@ -20,6 +20,7 @@ mod stateful;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod watermark;
+mod zeroed;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;

@@ -6,8 +6,9 @@
 use std::fmt::Write as _;
 
 use super::sort::{SortBuffer, Sorter};
-use crate::language::job::expr::{EvalError, parser, quote_name};
-use crate::language::job::{Aggregate, Expr, Job, Rules, Term};
+use super::zeroed::ZeroedColumns;
+use crate::language::job::expr::{Context, EvalError, parser, quote_name};
+use crate::language::job::{Aggregate, Correction, Expr, Job, Term};
 use crate::language::value::{Column, Type, Value};
 
 /// Receives the results of a [`GroupSelector`].
@@ -58,6 +59,9 @@ pub(crate) struct OutputOperators {
     sorter: Option<Sorter>,
     /// The sort keys that are rounded in the output.
     precise_keys: Vec<Term>,
+    /// The index, the name and the exact value of each output column that is rounded.
+    rounded: Vec<(usize, String, Term)>,
+    pub(crate) zeroed: ZeroedColumns,
 }
 
 impl OutputOperators {
@@ -65,14 +69,17 @@ impl OutputOperators {
     pub(super) fn new(job: &Job, aggregate: &Aggregate, unrounded: &[usize]) -> Self {
         let columns = aggregate.group_columns(job.pipeline_columns());
         let first_key = columns.len() - aggregate.values.len() - aggregate.keys.len();
-        let scope = Scope::new(&columns, first_key, unrounded);
+        let scope = Scope::new(job, &columns, first_key, unrounded);
         let selection = &aggregate.selection;
         let texts = &selection.expressions;
 
+        let is_exact = job.rules.applies(Correction::ExactExpressions);
         let having = match &texts.having {
-            Some(text) if job.rules >= Rules::V3 => Some(scope.parse_predicate(text)),
+            Some(text) if is_exact => Some(scope.parse_predicate(text)),
             Some(text) => {
-                Expr::parse_under(text, &columns, job.rules).ok().or_else(|| selection.having.clone())
+                let mut context = job.output_context();
+                context.rules = job.rules;
+                parser::parse_predicate(text, &columns, &context).ok().or_else(|| selection.having.clone())
             }
             None => selection.having.clone(),
         };
@@ -81,7 +88,7 @@ impl OutputOperators {
             _ => (top.groups, Term::Column(top.by)),
         });
         let precise_rank = match &texts.rank {
-            Some(text) if job.rules >= Rules::V3 => scope.parse_unrounded(text),
+            Some(text) if is_exact => scope.parse_unrounded(text),
             _ => None,
         };
         let filter = texts.filter.as_ref().map(|text| scope.parse_predicate(text));
@@ -102,7 +109,12 @@ impl OutputOperators {
             outputs.iter().filter(is_decimal_key).filter_map(parse_rounded).unzip();
 
         let sorter = job.order.as_ref().map(|order| Sorter::new(order, &outputs, &precise_names));
-        Self { columns, having, top, precise_rank, filter, select, sorter, precise_keys }
+        let rounded = outputs.iter().enumerate().filter(|(_, column)| column.kind.is_decimal());
+        let rounded = rounded
+            .filter_map(|(index, column)| parse_rounded(column).map(|(name, exact)| (index, name, exact)))
+            .collect();
+        let zeroed = ZeroedColumns::default();
+        Self { columns, having, top, precise_rank, filter, select, sorter, precise_keys, rounded, zeroed }
     }
 
     /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
@@ -116,6 +128,7 @@ impl OutputOperators {
             predicate.set_batch_time(batch_time_ms);
         }
         let selected = operators.select.iter_mut().map(|(_, term)| term);
+        let selected = selected.chain(operators.rounded.iter_mut().map(|(_, _, term)| term));
         let rank = operators.top.iter_mut().map(|(_, term)| term);
         for term in selected.chain(rank).chain(&mut operators.precise_rank).chain(&mut operators.precise_keys)
         {
@@ -153,42 +166,40 @@ impl OutputOperators {
 
 /// The columns over which the expressions of a selection are parsed.
 struct Scope<'a> {
-    visible: &'a [Column],
-    all: Vec<Column>,
+    columns: &'a [Column],
+    context: Context,
     /// The index of each unrounded value, of its dividend and of its divisor.
-    ratios: Vec<(usize, usize, usize)>,
+    ratios: Vec<parser::Ratio>,
 }
 
 impl<'a> Scope<'a> {
-    fn new(visible: &'a [Column], first_key: usize, unrounded: &[usize]) -> Self {
-        let mut all = visible.to_vec();
-        let mut ratios = Vec::new();
-        for position in unrounded {
-            ratios.push((first_key + position, all.len(), all.len() + 1));
-            // No expression can name these.
-            all.resize(all.len() + 2, Column { name: String::new(), kind: Type::Decimal });
-        }
-        Self { visible, all, ratios }
+    fn new(job: &Job, columns: &'a [Column], first_key: usize, unrounded: &[usize]) -> Self {
+        let dividends = (columns.len()..).step_by(2);
+        let ratios = unrounded.iter().zip(dividends).map(|(position, at)| (first_key + position, at, at + 1));
+        Self { columns, context: job.output_context(), ratios: ratios.collect() }
     }
 
-    /// The quotients can take a valid expression beyond the parser's limits. It then sees the rounded values.
     fn parse_predicate(&self, text: &str) -> Expr {
-        let parsed = parser::parse_predicate_with_ratios(text, &self.all, &self.ratios);
-        parsed.or_else(|_| Expr::parse(text, self.visible)).expect("validated with the job")
+        let parsed = parser::parse_predicate(text, self.columns, &self.context);
+        let mut predicate = parsed.expect("validated with the job");
+        predicate.visit_leaves(&mut |leaf| parser::expand_ratio(leaf, &self.ratios));
+        predicate
     }
 
     fn parse_term(&self, text: &str) -> Term {
-        let plain = parser::parse_term(text, self.visible).expect("validated with the job").0;
-        if matches!(plain, Term::Column(_)) {
-            return plain;
+        let (mut term, _) =
+            parser::parse_term(text, self.columns, &self.context).expect("validated with the job");
+        if !matches!(term, Term::Column(_)) {
+            term.visit_leaves(&mut |leaf| parser::expand_ratio(leaf, &self.ratios));
         }
-        parser::parse_term_with_ratios(text, &self.all, &self.ratios).map_or(plain, |(term, _)| term)
+        term
     }
 
     /// Returns `None` for a column that has all its digits, and for anything but a decimal.
     fn parse_unrounded(&self, text: &str) -> Option<Term> {
-        let (term, kind) = parser::parse_term_with_ratios(text, &self.all, &self.ratios).ok()?;
-        (kind == Type::Decimal && !matches!(term, Term::Column(_))).then_some(term)
+        let (mut term, kind) = parser::parse_term(text, self.columns, &self.context).ok()?;
+        term.visit_leaves(&mut |leaf| parser::expand_ratio(leaf, &self.ratios));
+        (kind.is_decimal() && !matches!(term, Term::Column(_))).then_some(term)
     }
 }
 
@@ -267,6 +278,12 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
             Ok(true) => &group[..operators.columns.len()],
             Err(bad) => return self.output.reject(bad),
         };
+
+        for (index, name, exact) in &operators.rounded {
+            if row[*index].is_decimal_zero() && exact.is_nonzero(group) {
+                operators.zeroed.add(name);
+            }
+        }
 
         match (&operators.sorter, &mut self.sorted) {
             (Some(sorter), Some(sorted)) if operators.precise_keys.is_empty() => sorter.add(sorted, row),

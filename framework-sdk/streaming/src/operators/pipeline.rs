@@ -7,6 +7,7 @@ mod compile;
 
 use std::borrow::Cow;
 
+use super::zeroed::ZeroedColumns;
 use crate::language::job::expr::EvalError;
 use crate::language::job::expr::cast::Conversion;
 use crate::language::job::expr::term::convert_elements;
@@ -101,11 +102,12 @@ struct UnnestStep {
 /// The compiled operators of a job. `T` is the type of its lookup tables.
 pub(crate) struct Pipeline<T> {
     steps: Vec<Step<T>>,
+    pub(crate) zeroed: ZeroedColumns,
 }
 
 impl<T: LookupRows> Pipeline<T> {
     pub(crate) fn compile(job: &Job, create_table: impl Fn(&Join) -> T) -> Self {
-        Self { steps: compile::compile(job, &create_table) }
+        Self { steps: compile::compile(job, &create_table), zeroed: ZeroedColumns::default() }
     }
 
     /// Sets the value of `now()`.
@@ -143,7 +145,7 @@ impl<T: LookupRows> Pipeline<T> {
         rows: &mut Vec<Vec<Value>>,
     ) -> Result<(), Box<OperatorError>> {
         let mut bytes_left = MAX_SPLIT_BYTES;
-        run_steps(&self.steps, row, rows, &mut bytes_left)
+        run_steps(&self.steps, row, rows, &mut bytes_left, &self.zeroed)
     }
 }
 
@@ -152,6 +154,7 @@ fn run_steps(
     row: &mut Vec<Value>,
     rows: &mut Vec<Vec<Value>>,
     bytes_left: &mut usize,
+    zeroed: &ZeroedColumns,
 ) -> Result<(), Box<OperatorError>> {
     for (index, step) in steps.iter().enumerate() {
         match step {
@@ -167,9 +170,15 @@ fn run_steps(
                     Form::Precise => term.evaluate_precisely(row),
                     Form::MatchKey => term.evaluate(row).map(|value| value.to_match_key().into_owned()),
                 };
-                set(row, *to, value.map_err(|error| OperatorError::Map { column: name.clone(), error })?);
+                let value = value.map_err(|error| OperatorError::Map { column: name.clone(), error })?;
+                if value.is_decimal_zero() && term.is_nonzero(row) {
+                    zeroed.add(name);
+                }
+                set(row, *to, value);
             }
-            Step::Unnest(unnest) => return run_unnest(unnest, &steps[index + 1..], row, rows, bytes_left),
+            Step::Unnest(unnest) => {
+                return run_unnest(unnest, &steps[index + 1..], row, rows, bytes_left, zeroed);
+            }
             Step::Split(column, separator) => {
                 // A null text has no parts.
                 let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
@@ -182,7 +191,7 @@ fn run_steps(
                     *bytes_left = left.ok_or(OperatorError::SplitTooLarge)?;
                     let mut row = row.clone();
                     row[*column] = Value::Text(part.to_owned());
-                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left, zeroed)
                 };
 
                 return match separator {
@@ -198,23 +207,18 @@ fn run_steps(
                     output.map_err(|error| OperatorError::Call { function: call.function.clone(), error })?;
 
                 return output.into_iter().try_for_each(|mut row| -> Result<(), Box<OperatorError>> {
+                    round_tiny_floats(&mut row, &call.columns, zeroed);
                     let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
                     *bytes_left =
                         left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
-                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left, zeroed)
                 });
             }
             Step::Project(project) => {
-                let compute = |(index, column, projected): &(usize, Column, Projected)| {
-                    let value = row.get(*index).unwrap_or(&Value::Null);
-                    let converted = match projected {
-                        Projected::Copy => return Ok(value.clone()),
-                        Projected::ReleasedCast => value.cast(column.kind),
-                        Projected::Cast(term) => term.evaluate(row).ok().map(Cow::into_owned),
-                    };
-                    converted.ok_or_else(|| cast_error(value, column))
-                };
-                *row = project.iter().map(compute).collect::<Result<_, _>>()?;
+                *row = project
+                    .iter()
+                    .map(|output| project_column(output, row, zeroed))
+                    .collect::<Result<_, _>>()?;
             }
             Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
                 Some(found) => row.extend_from_slice(found),
@@ -228,12 +232,43 @@ fn run_steps(
     Ok(())
 }
 
+#[inline]
+fn project_column(
+    (index, column, projected): &(usize, Column, Projected),
+    row: &[Value],
+    zeroed: &ZeroedColumns,
+) -> Result<Value, Box<OperatorError>> {
+    let value = row.get(*index).unwrap_or(&Value::Null);
+    let (converted, exact) = match projected {
+        Projected::Copy => return Ok(value.clone()),
+        Projected::ReleasedCast => (value.cast(column.kind), &Term::Column(*index)),
+        Projected::Cast(term) => (term.evaluate(row).ok().map(Cow::into_owned), term),
+    };
+
+    let converted = converted.ok_or_else(|| cast_error(value, column))?;
+    if converted.is_decimal_zero() && exact.is_nonzero(row) {
+        zeroed.add(&column.name);
+    }
+    Ok(converted)
+}
+
+/// Replaces by 0 the numbers of a function that are too small for their decimal columns, and so are still floats.
+fn round_tiny_floats(row: &mut [Value], columns: &[Column], zeroed: &ZeroedColumns) {
+    for (value, column) in row.iter_mut().zip(columns) {
+        if matches!(value, Value::Float(_)) && column.kind.is_decimal() {
+            *value = column.kind.to_decimal(0).unwrap_or(Value::Null);
+            zeroed.add(&column.name);
+        }
+    }
+}
+
 fn run_unnest(
     unnest: &UnnestStep,
     steps: &[Step<impl LookupRows>],
     row: &mut [Value],
     rows: &mut Vec<Vec<Value>>,
     bytes_left: &mut usize,
+    zeroed: &ZeroedColumns,
 ) -> Result<(), Box<OperatorError>> {
     let fail = |error| Box::new(OperatorError::Map { column: unnest.name.clone(), error });
     let array = unnest.array.evaluate(row).map_err(fail)?.into_owned();
@@ -252,13 +287,13 @@ fn run_unnest(
         if let Some(index) = unnest.position {
             set(&mut row, index, position);
         }
-        run_steps(steps, &mut row, rows, bytes_left)
+        run_steps(steps, &mut row, rows, bytes_left, zeroed)
     };
 
     if unnest.keep_empty && array == "[]" {
         return emit(Value::Null, Value::Null);
     }
-    let elements = convert_elements(array, unnest.conversion).map_err(fail)?;
+    let elements = convert_elements(array, &unnest.conversion, || zeroed.add(&unnest.name)).map_err(fail)?;
     elements.zip(1..).try_for_each(|(element, position)| emit(element.map_err(fail)?, Value::Int(position)))
 }
 

@@ -5,7 +5,7 @@
 
 use super::calendar_windows::CalendarWindows;
 use super::fixed_windows::{FixedWindows, RecentStart};
-use crate::language::job::{Job, Rules};
+use crate::language::job::{Correction, Job};
 
 /// With fewer windows per record, a group for each of them costs less than the combining of panes.
 const MIN_WINDOWS_PER_RECORD: u64 = 4;
@@ -21,7 +21,7 @@ pub(crate) fn count_groups_per_row(job: &Job) -> u64 {
 /// with state cannot change.
 pub(super) fn has_panes(job: &Job) -> bool {
     // Releases store and exchange windows. No process of theirs takes part in a job under later rules.
-    job.rules >= Rules::V3
+    job.rules.applies(Correction::CompactState)
         && count_windows_per_record(job) >= MIN_WINDOWS_PER_RECORD
         // A job that sorts keeps its ended windows, to which a pane would add late records.
         && job.order.is_none()

@@ -155,6 +155,7 @@ fn write_normalized(value: &Value, key: &SortKey, out: &mut Vec<u8>) {
         Value::Time(_) | Value::TimeMicros(_) | Value::Date(_) => {
             write_integer(value.epoch_micros().unwrap_or_default(), out)
         }
+        Value::ScaledDecimal { units, .. } => write_integer(*units, out),
         Value::Interval(v) => write_integer(v.span_micros(), out),
         Value::Float(v) => {
             let bits = v.get().to_bits().cast_signed();

@@ -84,7 +84,7 @@ pub(super) fn render_preview(columns: &[Column], rows: &[Vec<Option<String>>], t
         let cells: Vec<String> =
             std::iter::once(column.name.as_str()).chain(fields).map(format_cell).collect();
         let width = cells.iter().map(|cell| cell.chars().count()).max().unwrap_or(0);
-        let is_number = matches!(column.kind, Type::Int | Type::Decimal | Type::Float);
+        let is_number = matches!(column.kind, Type::Int | Type::Float) || column.kind.is_decimal();
         for (line, cell) in lines.iter_mut().zip(cells) {
             line.push_str(&if is_number { format!("{cell:>width$}  ") } else { format!("{cell:width$}  ") });
         }

@@ -4,7 +4,7 @@ use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType}
 use parquet::file::metadata::FileMetaData;
 use parquet::schema::types::ColumnDescriptor;
 
-use crate::language::job::Rules;
+use crate::language::job::{Correction, Rules};
 use crate::language::value::Type;
 
 /// The scale of Arrow's widest decimal.
@@ -86,6 +86,7 @@ pub(super) fn natural_type(column: &ColumnDescriptor) -> Option<Type> {
         (Annotation::Float16, _) => Type::Float,
         (Annotation::Interval, _) => Type::Interval,
         (Annotation::Decimal { scale: 0 }, _) => Type::Int,
+        (Annotation::Decimal { scale: scale @ 7..=18 }, _) => Type::with_scale(scale.try_into().ok()?),
         (Annotation::Decimal { .. }, _) => Type::Decimal,
         (Annotation::Plain, PhysicalType::FIXED_LEN_BYTE_ARRAY) => return None,
         (Annotation::TimeOfDay { .. }, _)
@@ -123,7 +124,7 @@ impl Calendars {
             Some(entry.value.as_deref().unwrap_or_default())
         };
         let Some(version) = find("version") else { return Self::default() };
-        if rules < Rules::V3 {
+        if !rules.applies(Correction::ParquetValues) {
             return Self::default();
         }
 

@@ -18,7 +18,7 @@ use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::{ColumnPath, Type as SchemaNode};
 
 use crate::language::job::SinkCompression;
-use crate::language::value::{Column, DECIMAL_DIGITS, Type, Value};
+use crate::language::value::{Column, Type, Value, scaled_decimal};
 
 /// The most that Spark and DuckDB read. A sum can exceed the 18 digits of a decimal in the input.
 const DECIMAL_PRECISION: i32 = 38;
@@ -155,11 +155,16 @@ fn write_row_group(
                 Value::Bool(flag) => Some(flag),
                 _ => None,
             }),
-            Type::Decimal => write_column::<FixedLenByteArrayType>(writer, column, buffer, |value| {
-                let millionths = value.millionths()?;
-                let fits = millionths.unsigned_abs() < 10_u128.pow(DECIMAL_PRECISION.unsigned_abs());
-                fits.then(|| millionths.to_be_bytes().to_vec().into())
-            }),
+            Type::Decimal | scaled_decimal!() => {
+                write_column::<FixedLenByteArrayType>(writer, column, buffer, |value| {
+                    let units = match value {
+                        Value::ScaledDecimal { units, .. } => units,
+                        other => other.millionths()?,
+                    };
+                    let fits = units.unsigned_abs() < 10_u128.pow(DECIMAL_PRECISION.unsigned_abs());
+                    fits.then(|| units.to_be_bytes().to_vec().into())
+                })
+            }
             Type::Float => write_column::<DoubleType>(writer, column, buffer, |value| value.to_f64()),
         }?;
     }
@@ -189,13 +194,13 @@ fn describe_column(column: &Column) -> Result<SchemaNode, ParquetError> {
         Type::Time => node(PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MILLIS))),
         Type::TimeMicros => node(PhysicalType::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS))),
         Type::Date => node(PhysicalType::INT32, Some(LogicalType::Date)),
-        Type::Decimal => node(
+        Type::Decimal | scaled_decimal!() => node(
             PhysicalType::FIXED_LEN_BYTE_ARRAY,
-            Some(LogicalType::decimal(DECIMAL_DIGITS, DECIMAL_PRECISION)),
+            Some(LogicalType::decimal(column.kind.places().cast_signed(), DECIMAL_PRECISION)),
         )
         .with_length(16)
         .with_precision(DECIMAL_PRECISION)
-        .with_scale(DECIMAL_DIGITS),
+        .with_scale(column.kind.places().cast_signed()),
     };
     node.with_repetition(Repetition::OPTIONAL).build()
 }

@@ -10,11 +10,9 @@ use serde_json::value::RawValue;
 use super::client::{RegistryClient, RegistryError};
 use crate::connectors::sink::PublishError;
 use crate::language::job::AvroOutput;
-use crate::language::value::number::ScaledNumber;
-use crate::language::value::{Column, DECIMAL_DIGITS, Type, Value};
+use crate::language::value::decimal::parse_units;
+use crate::language::value::{Column, Type, Value, scaled_decimal};
 
-/// Exclusive bound on an unscaled decimal, by the precision in the schema.
-const DECIMAL_LIMIT: u128 = 10_u128.pow(38);
 /// The branches of each field's union, as zigzag integers.
 const NULL_BRANCH: u8 = 0;
 const VALUE_BRANCH: u8 = 2;
@@ -116,10 +114,9 @@ fn write_field(kind: Type, json: &str, out: &mut Vec<u8>) -> Option<()> {
         Type::Bool => out.push(u8::from(json.parse::<bool>().ok()?)),
         Type::Int => write_long(json.parse().ok()?, out),
         Type::Float => out.extend(json.parse::<f64>().ok()?.to_le_bytes()),
-        Type::Decimal => {
+        Type::Decimal | scaled_decimal!() => {
             // A sum may have more digits than the type accepts as input.
-            let unscaled = ScaledNumber::parse(json, DECIMAL_DIGITS)?.to_exact();
-            let unscaled = unscaled.filter(|unscaled| unscaled.unsigned_abs() < DECIMAL_LIMIT)?;
+            let unscaled = parse_units(json, kind.places())?;
             let sign_bits = unscaled.leading_zeros().max(unscaled.leading_ones());
             write_bytes(&unscaled.to_be_bytes()[(sign_bits as usize - 1) / 8..], out);
         }

@@ -9,6 +9,7 @@ use super::json::ConnectType;
 use super::protobuf::{WellKnownType, convert_value, has_default};
 use super::render::{Rendered, render};
 use crate::language::job::{BytesEncoding, SemanticType};
+use crate::language::value::decimal::{MAX_PRECISION, MAX_SCALE};
 use crate::language::value::{DECIMAL_DIGITS, Type};
 
 /// The digits that a `decimal` has before its point.
@@ -32,7 +33,7 @@ pub(super) enum FieldType<'s> {
     Usually(Type),
     /// A number that a `decimal` may be too small for, with its precision and scale if the schema has both.
     WideDecimal(Option<(i32, i32)>),
-    /// A number with this scale, which is more than a `decimal` has.
+    /// A number with this scale, which is more than a decimal can declare.
     FineDecimal(i32),
     /// A date and time without a zone.
     Local(Type),
@@ -58,7 +59,7 @@ impl FieldType<'_> {
                 ))
             }
             Self::FineDecimal(scale) => Some(format!(
-                "is text, because it has {scale} digits after the point and a decimal holds {DECIMAL_DIGITS}; with \
+                "is text, because it has {scale} digits after the point and a decimal holds {MAX_SCALE}; with \
                  type = \"float\" it is rounded"
             )),
             _ => None,
@@ -115,11 +116,15 @@ impl<'s> RecordType<'s> {
 
 fn classify_decimal(precision: Option<i32>, scale: i32) -> FieldType<'static> {
     match precision {
-        _ if scale > DECIMAL_DIGITS => FieldType::FineDecimal(scale),
+        _ if scale > MAX_SCALE.cast_signed() => FieldType::FineDecimal(scale),
+        _ if scale > DECIMAL_DIGITS => FieldType::Usually(Type::with_scale(scale.unsigned_abs())),
         Some(digits) if digits.saturating_sub(scale) <= DECIMAL_WHOLE_DIGITS => {
             FieldType::Exact(Type::Decimal)
         }
         Some(..=INT_DIGITS) if scale == 0 => FieldType::Exact(Type::Int),
+        Some(digits) if digits <= MAX_PRECISION.cast_signed() && scale >= 0 => {
+            FieldType::Exact(Type::with_scale(scale.unsigned_abs()))
+        }
         _ => FieldType::WideDecimal(precision.map(|digits| (digits, scale))),
     }
 }

@@ -91,7 +91,11 @@ impl FileSink {
         rows.rows += 1;
 
         // A committed row that its file cannot hold would block all others, so staging tries to write such rows.
-        let may_overflow = |(column, value): (&Column, &Value)| matches!(value, Value::Decimal(millionths) if column.kind == Type::Int || i64::try_from(*millionths).is_err());
+        let may_overflow = |(column, value): (&Column, &Value)| match value {
+            Value::Decimal(millionths) => column.kind == Type::Int || i64::try_from(*millionths).is_err(),
+            Value::ScaledDecimal { units, .. } => column.kind.to_decimal(*units).is_none(),
+            _ => false,
+        };
         if self.encoder.format == SinkFormat::Parquet && self.columns.iter().zip(row).any(may_overflow) {
             rows.columns.push(row);
         }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use crate::connectors::parquet::ColumnBuffers;
 use crate::connectors::sink::rolling::SpoolBuffer;
-use crate::language::job::{Rules, SinkFormat};
+use crate::language::job::{Correction, Rules, SinkFormat};
 use crate::language::time::write_rfc3339_ms;
 use crate::language::value::number::split_digits;
 use crate::language::value::{Column, Value, write_json_string};
@@ -91,7 +91,7 @@ impl RowEncoder {
 
     /// Sets the rules of the job whose output this is.
     pub(crate) fn with_rules(self, rules: Rules) -> Self {
-        Self { quotes_misread_text: rules >= Rules::V3, ..self }
+        Self { quotes_misread_text: rules.applies(Correction::QuotedText), ..self }
     }
 
     /// Adds one row to a file.

@@ -17,7 +17,7 @@ use crate::connectors::registry::MessageError;
 use crate::language::job::Source;
 use crate::language::time::{self, TimeParser};
 use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, parse_plain_digits};
-use crate::language::value::{Column, Type, Value};
+use crate::language::value::{Column, Type, Value, scaled_decimal};
 
 /// One decoded record: the declared columns and its event time.
 pub(crate) struct Row {
@@ -204,7 +204,18 @@ impl<'a> FieldParser<'a> {
             }
             Type::Date => parser.parse_date(plain).map(Value::Date).ok_or_else(invalid),
             Type::Json => Value::parse_json(&self.replace_nulls(index, plain)?).ok_or_else(invalid),
+            scaled_decimal!() => {
+                kind.parse(plain).filter(|value| self.fits_precision(index, value)).ok_or_else(invalid)
+            }
             _ => kind.parse(plain).ok_or_else(invalid),
+        }
+    }
+
+    /// Returns whether a decimal has at most the digits that column `index` declares.
+    fn fits_precision(&self, index: usize, value: &Value) -> bool {
+        match (value, self.source.notation.precisions.get(&self.columns()[index].name)) {
+            (Value::ScaledDecimal { units, .. }, Some(digits)) => units.unsigned_abs() < 10_u128.pow(*digits),
+            _ => true,
         }
     }
 
@@ -235,7 +246,17 @@ impl<'a> FieldParser<'a> {
     fn describe_invalid(&self, index: usize, text: &str, separators: Separators) -> Box<DecodeError> {
         let Column { name, kind } = self.columns()[index].clone();
         let hint = hint::suggest_null(text).or_else(|| match kind {
-            Type::Int | Type::Decimal | Type::Float => hint::suggest_for_number(text, kind, separators),
+            scaled_decimal!()
+                if kind.parse(text).is_some_and(|value| !self.fits_precision(index, &value)) =>
+            {
+                Some(
+                    "it has more digits than the column declares; raise the first number in its `type`"
+                        .to_owned(),
+                )
+            }
+            Type::Int | Type::Decimal | Type::Float | scaled_decimal!() => {
+                hint::suggest_for_number(text, kind, separators)
+            }
             Type::Time | Type::TimeMicros => hint::suggest_for_time(text, &self.time_parsers[index]),
             Type::Date => hint::suggest_for_date(text, &self.time_parsers[index]),
             Type::Interval => Some("write it as in \"1 day 02:30:00\", \"90 min\" or \"PT1H30M\"".to_owned()),

@@ -1,7 +1,8 @@
 //! How values flow through the operators: which columns are read later, and which have more digits than they can hold.
 
+use super::expr::Quotients;
 use super::expr::cast::{CastTarget, Conversion};
-use super::{Job, Operator, Projection, Rules, Term};
+use super::{Correction, Job, Operator, Projection, Rules, Term};
 use crate::language::value::{Column, DECIMAL_DIGITS, Type};
 
 /// How a `project` computes one column.
@@ -20,7 +21,7 @@ impl Projection {
             None if CastTarget::from(to).to_released(Some(from), rules).is_some() => {
                 ProjectedValue::ReleasedCast
             }
-            size => ProjectedValue::Convert(Conversion::new(from, to, size)),
+            size => ProjectedValue::Convert(Conversion::new(from, to, size).in_zone(self.zone.clone())),
         }
     }
 }
@@ -39,12 +40,8 @@ impl Term {
 }
 
 /// Returns the most places after the point that a value of a type has, or `None` if there is no bound.
-fn count_places(kind: Type) -> Option<u32> {
-    match kind {
-        Type::Decimal => Some(DECIMAL_DIGITS.unsigned_abs()),
-        Type::Float => None,
-        _ => Some(0),
-    }
+pub(super) fn count_places(kind: Type) -> Option<u32> {
+    (kind != Type::Float).then(|| kind.places())
 }
 
 fn find(columns: &[Column], name: &str) -> Option<usize> {
@@ -56,7 +53,7 @@ impl Job {
     /// of them, the pipeline appends the value in units of 10^-18 to its rows.
     pub(crate) fn list_precise_inputs(&self) -> Vec<String> {
         let mut names: Vec<&String> = match (&self.aggregate, &self.order) {
-            _ if self.rules == Rules::V2 => return Vec::new(),
+            _ if !self.rules.applies(Correction::ExactExpressions) => return Vec::new(),
             (Some(aggregate), _) => {
                 let values = aggregate.values.iter();
                 let columns = values.flat_map(|value| value.column.iter().chain(value.order_column()));
@@ -100,7 +97,7 @@ impl Job {
 
             match operator {
                 Operator::Map(output, term) => {
-                    let places = term.count_places(&places_of);
+                    let places = term.count_places(&places_of, Quotients::Endless);
                     computed.retain(|(name, _)| *name != output.name);
                     if output.kind == Type::Decimal {
                         computed.push((output.name.clone(), places));

@@ -24,6 +24,9 @@ impl Job {
         let mut add = |part, text| steps.push(Step { part, text });
         add("source", describe_source(&self.source));
         add("columns", describe_columns(&self.source.columns));
+        if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_utc()) {
+            add("zone", format!("expressions use {}", zone.name()));
+        }
 
         if let Some(event_time) = &self.source.event_time {
             let delay = DurationStyle::Exact.format(event_time.watermark_delay);
@@ -121,7 +124,7 @@ impl Job {
                 ("call", format!("user-defined function {}, returns {returned}", call.function))
             }
             Operator::Project(projections) => {
-                let describe = |Projection { input, output, size }: &Projection| {
+                let describe = |Projection { input, output, size, .. }: &Projection| {
                     let kind = size.map_or(output.kind.to_string(), |size| size.to_string());
                     if *input == output.name {
                         format!("{input} {kind}")

@@ -3,10 +3,12 @@
 //! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
 //! Evaluation runs left to right and short-circuits. Only value expressions can fail; see `expr/term.rs`.
 //!
-//! The parser applies the job's [`Rules`], so that a tree has only one meaning.
+//! The parser applies the job's rules and time zone, so that a tree has only one meaning.
 //!
 //! ```text
 //! lexer.rs, parser.rs   text → tree
+//! context.rs            the rules, the zone, and what is known about columns besides their types
+//! zoned.rs              the steps that apply a zone, and the zone that a time is read in
 //! typed.rs              types, and implicit conversions
 //! term.rs, walk.rs      value expressions: their evaluation, and changes to a tree
 //! datum.rs, exact.rs    results within an expression, and numbers that keep their digits
@@ -22,6 +24,7 @@
 
 mod calendar;
 pub(crate) mod cast;
+mod context;
 mod datum;
 mod exact;
 mod fraction;
@@ -38,16 +41,17 @@ pub(crate) mod term;
 mod typed;
 mod walk;
 mod warnings;
+mod zoned;
 
 use std::cmp::Ordering;
 
 use serde::Serialize;
 
+pub(crate) use self::context::{Context, Usage};
 use self::datum::Datum;
 pub(crate) use self::lexer::{quote_name, quote_text};
-use self::parser::ParseError;
 use self::term::{Term, Uncomputable};
-use crate::language::job::Rules;
+pub(crate) use self::walk::Quotients;
 use crate::language::value::{Column, Type, Value};
 
 const OUT_OF_RANGE: EvalError = EvalError::Arithmetic(Uncomputable::OutOfRange);
@@ -98,9 +102,7 @@ pub(crate) enum EvalError {
     Timestamp,
     #[error("a text result is longer than {} bytes", scalar_functions::MAX_RESULT_BYTES)]
     TextTooLong,
-    #[error(
-        "a result is out of range: a decimal has 12 digits before the point; cast it to bigint or double"
-    )]
+    #[error("a result is out of range: a decimal has 20 digits before the point; cast it to double")]
     DecimalTooLarge,
     #[error("a result is out of range for decimal({precision},{scale})")]
     Precision { precision: u32, scale: i32 },
@@ -162,14 +164,10 @@ impl Operator {
 }
 
 impl Expr {
-    /// Parses a predicate over `columns`.
-    pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, ParseError> {
-        Self::parse_under(text, columns, Rules::default())
-    }
-
-    /// Parses a predicate that is evaluated as `rules` prescribe.
-    pub(crate) fn parse_under(text: &str, columns: &[Column], rules: Rules) -> Result<Self, ParseError> {
-        parser::parse_predicate(text, columns, rules)
+    /// Parses a predicate over `columns`, under the current rules and in UTC.
+    #[cfg(test)]
+    pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, parser::ParseError> {
+        parser::parse_predicate(text, columns, &Context::default())
     }
 
     /// Returns whether the predicate is true for `row`. Unknown counts as false.

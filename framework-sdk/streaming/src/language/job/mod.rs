@@ -54,7 +54,7 @@ pub use expr::term::{Term, Uncomputable};
 pub use file::{decode_job_text, read_job_text};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
-pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
+pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS, MAX_OPERATORS};
 pub use pattern_budget::PatternBudget;
 pub(crate) use revisions::Revisions;
 pub(crate) use rules::{Correction, Rules};

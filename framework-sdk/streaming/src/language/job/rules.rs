@@ -37,6 +37,8 @@ pub(crate) enum Correction {
     PostgresDates,
     KeptLateRecords,
     JobZone,
+    DeclaredScale,
+    DatePatterns,
     ParquetMapValues,
     UnionTypes,
 }
@@ -114,8 +116,20 @@ const CORRECTIONS: &[CorrectionRow] = &[
     CorrectionRow {
         correction: Correction::JobZone,
         since: Rules::V4,
-        summary: "expressions use the time zone of the windows or the source instead of UTC",
-        affects: |job| job.source.notation.window_zone.is_some(),
+        summary: "expressions use the zone of the windows or the source instead of UTC; the key `zone` also does that",
+        affects: |job| job.usage.zone && !job.declares_zone,
+    },
+    CorrectionRow {
+        correction: Correction::DeclaredScale,
+        since: Rules::V4,
+        summary: "a result that is cast, rounded or divided to more than six places keeps them",
+        affects: |job| job.usage.scale,
+    },
+    CorrectionRow {
+        correction: Correction::DatePatterns,
+        since: Rules::V4,
+        summary: "a date pattern that repeats or confuses fields is refused",
+        affects: |job| job.usage.pattern_mistake.is_some(),
     },
     CorrectionRow {
         correction: Correction::ParquetMapValues,

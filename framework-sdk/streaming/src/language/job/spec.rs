@@ -40,6 +40,7 @@ use super::{
     Revisions, Rules, Sink, SinkTarget, Source, Split, edit, topology,
 };
 use crate::language::digest::hex_sha256;
+use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 /// A validated streaming job.
@@ -85,6 +86,12 @@ pub struct Job {
     pub(crate) rules: Rules,
     /// The key `rules`. The job must not continue under older ones.
     pub(crate) adopts_rules: Option<Rules>,
+    /// The time zone of expressions. `None` under rules that read every time in UTC.
+    pub(crate) zone: Option<Zone>,
+    /// The job file sets `zone`, which then applies under any rules.
+    pub(crate) declares_zone: bool,
+    /// What the current rules change in the job's expressions, even if it runs under older ones.
+    pub(crate) usage: super::expr::Usage,
     /// Empty after parsing. Drivers and executors take them from the register.
     pub(crate) revisions: Revisions,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
@@ -195,7 +202,7 @@ impl Job {
         && !self.source.finite
         && !self.has_batch_interval()
         // A job of a release keeps the batches that its sink is used to.
-        && self.rules >= Rules::V3
+        && self.rules.applies(super::Correction::BatchesOnArrival)
         // Files would be small, and a register is written to the masters' log.
         && matches!(self.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Webhook(_))
         && !matches!(self.checkpoint.backend, checkpoint::CheckpointBackend::Bucket(_))
@@ -349,6 +356,9 @@ pub struct Projection {
     /// The size of the type that it is cast to. Omitted if `None`, so that the hashes of running jobs do not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<super::CastSize>,
+    /// The zone in which a time, a date or a text is cast. `None` means UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<Zone>,
 }
 
 #[derive(Clone, Debug)]

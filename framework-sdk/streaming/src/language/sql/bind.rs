@@ -9,11 +9,12 @@ use sqlparser::ast::{
 use super::bind_aggregate::AGGREGATES;
 use super::bind_operator::{compare, like};
 use super::bound_expr::{Node, Precedence, Scalar};
-use super::literal::{bind_interval, parse_interval, read_cast_target, read_string, to_utc_timestamp};
+use super::literal::{bind_interval, parse_interval, read_cast_target, read_string};
 use super::relation::{Item, Relation};
 use super::{invalid, unsupported, window};
 use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::{JobError, STREAM_JOIN_HINT};
+use crate::language::time::to_utc_timestamp;
 use crate::language::value::Type;
 
 /// The functions that need no parentheses.
@@ -288,13 +289,17 @@ impl<'a> Binder<'a> {
     fn bind_cast(self, operand: Scalar, data_type: &DataType, is_try: bool) -> Result<Scalar, JobError> {
         let is_local =
             matches!(data_type, DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone));
+        let spell_time =
+            |text: &str| if self.input.has_zone { text.to_owned() } else { to_utc_timestamp(text) };
         let literal = match (&operand.node, data_type) {
             _ if is_try => None,
             (Node::Text(text), DataType::Timestamp(..)) if is_local => {
-                Some(Node::Timestamp(to_utc_timestamp(text)))
+                Some(Node::Timestamp(spell_time(text)))
             }
-            (Node::Text(text), DataType::Timestamp(..)) => Some(Node::Instant(to_utc_timestamp(text))),
-            (Node::Text(text), DataType::Date) if !text.contains(':') => Some(Node::Date(text.clone())),
+            (Node::Text(text), DataType::Timestamp(..)) => Some(Node::Instant(spell_time(text))),
+            (Node::Text(text), DataType::Date) if !text.contains(':') => {
+                Some(Node::Date { text: text.clone(), midnight: spell_time(text) })
+            }
             (Node::Text(text), DataType::Interval { fields: None, precision: None }) => parse_interval(text),
             (Node::Text(text), DataType::Time(None, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)) => {
                 let time = if text.contains(':') { parse_interval(text) } else { None };
@@ -327,7 +332,7 @@ impl<'a> Binder<'a> {
         digits: Option<u64>,
     ) -> Result<CastTarget, JobError> {
         let is_exempt = value.as_field().is_some_and(|index| self.input.fields[index].casts_as_milliseconds);
-        match (self.input.infer_type(value), digits) {
+        match (self.input.infer_type(value).map(Type::without_scale), digits) {
             (Ok(Type::Int | Type::Decimal), _) if is_exempt || digits == Some(3) => Ok(Type::Time.into()),
             (Ok(Type::Int | Type::Decimal), _) => {
                 let reason = "the unit is ambiguous; use TIMESTAMP(3) for milliseconds, or to_timestamp(…) for seconds";

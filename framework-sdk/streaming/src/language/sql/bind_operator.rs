@@ -4,7 +4,7 @@ use sqlparser::ast::{AccessExpr, BinaryOperator, Expr, Subscript, UnaryOperator}
 
 use super::bind::Binder;
 use super::bound_expr::{Node, Precedence, Scalar};
-use super::literal::{Interval, to_plain_number};
+use super::literal::{Interval, spell_days_apart, to_plain_number};
 use super::unsupported;
 use crate::language::job::JobError;
 use crate::language::value::{self, Type};
@@ -85,7 +85,11 @@ impl Binder<'_> {
         if matches!(right.node, Node::Span { fixed: Some(Interval::Milliseconds(_)), .. })
             && self.input.infer_type(&left) == Ok(Type::Time)
         {
-            right = right.into_released();
+            let duration = match right.node {
+                Node::Span { value, .. } if self.input.has_zone => spell_days_apart(value),
+                _ => None,
+            };
+            right = duration.map_or_else(|| right.into_released(), |text| Node::Duration(text).into());
         }
         Scalar::new(Node::Infix(symbol, Precedence::Sum), vec![left, right])
     }
@@ -209,7 +213,7 @@ pub(super) fn compare(left: Scalar, symbol: &'static str, right: Scalar) -> Resu
     let right = if matches!(right.node, Node::Span { .. }) { right } else { right.into_released() };
     let literal = match (&left.node, &right.node) {
         (Node::Field(_), Node::Number(number)) => to_plain_number(number).map(Node::Number),
-        (Node::Field(_), Node::Timestamp(text)) => Some(Node::Text(text.clone())),
+        (Node::Field(_), Node::Timestamp(text)) => Some(Node::TimeText(text.clone())),
         _ => None,
     };
     Ok(Scalar::new(Node::Infix(symbol, Precedence::Test), vec![left, literal.map_or(right, Scalar::from)]))

@@ -3,12 +3,13 @@
 
 use std::rc::Rc;
 
-use super::literal::{Interval, to_utc_timestamp};
+use super::literal::Interval;
 use super::relation::Field;
 use super::unsupported;
 use crate::language::job::JobError;
 use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::{quote_name, quote_text};
+use crate::language::time::to_utc_timestamp;
 use crate::language::value;
 
 /// Literals of a job file expression, unless a column has that name.
@@ -31,10 +32,19 @@ pub(super) enum Node {
     Bool(bool),
     Number(String),
     Text(String),
+    /// In a job with a zone, it may lack an offset. So may `Instant`.
     Timestamp(String),
+    /// A timestamp that is compared with a column, and takes its type.
+    TimeText(String),
     /// A `TIMESTAMPTZ` literal.
     Instant(String),
-    Date(String),
+    /// A date, and its midnight as a timestamp.
+    Date {
+        text: String,
+        midnight: String,
+    },
+    /// A duration that is added to a `time` in a job with a zone.
+    Duration(String),
     /// The length of a window, or a duration that is added to a `time`.
     Interval(Interval),
     /// Any other interval literal, and its form as a length if it has one.
@@ -113,7 +123,7 @@ impl Scalar {
     pub(super) fn into_released(self) -> Self {
         match &self.node {
             Node::Instant(text) => Node::Timestamp(text.clone()).into(),
-            Node::Date(text) => Node::Timestamp(to_utc_timestamp(text)).into(),
+            Node::Date { midnight, .. } => Node::Timestamp(midnight.clone()).into(),
             Node::Span { fixed: Some(interval), .. } => Node::Interval(*interval).into(),
             _ => self,
         }
@@ -138,7 +148,9 @@ impl Scalar {
                 | Node::Timestamp(_)
                 | Node::Interval(_)
                 | Node::Instant(_)
-                | Node::Date(_)
+                | Node::Date { .. }
+                | Node::TimeText(_)
+                | Node::Duration(_)
                 | Node::Span { .. }
         )
     }
@@ -212,8 +224,10 @@ impl Scalar {
             // Drivers of release 0.1.0 know no escapes.
             Node::Text(text) if text.contains('\'') && !text.contains('"') => format!("\"{text}\""),
             Node::Text(text) => quote_text(text),
-            Node::Timestamp(text) | Node::Instant(text) => format!("timestamp {}", quote_text(text)),
-            Node::Date(text) => format!("cast({} as date)", quote_text(text)),
+            Node::Timestamp(text) | Node::Instant(text) => format!("timestamp {}", render_time(text)),
+            Node::TimeText(text) => render_time(text),
+            Node::Duration(text) => format!("interval '{text}'"),
+            Node::Date { text, .. } => format!("cast({} as date)", quote_text(text)),
             Node::Span { value, .. } => format!("interval '{value}'"),
             Node::Array => format!("json_build_array({})", parts.join(", ")),
             Node::Subscript => format!("{}[{}]", parts[0], parts[1]),
@@ -249,6 +263,10 @@ impl Scalar {
 
         Ok(if self.precedence() < context { format!("({text})") } else { text })
     }
+}
+
+fn render_time(text: &str) -> String {
+    if to_utc_timestamp(text) == text { quote_text(text) } else { format!("local {}", quote_text(text)) }
 }
 
 fn render_name(name: &str) -> String {

@@ -329,7 +329,7 @@ pub(super) fn apply_alias(mut relation: Relation, alias: Option<&TableAlias>) ->
         if let Some(column) = columns.get(index) {
             if let Some(data_type) = &column.data_type
                 && ![read_type(data_type)?, read_cast_target(data_type)?.kind]
-                    .contains(&relation.infer_type(&item.value)?)
+                    .contains(&relation.infer_type(&item.value)?.without_scale())
             {
                 return Err(unsupported(column, "an alias cannot change the type of a column; use CAST"));
             }

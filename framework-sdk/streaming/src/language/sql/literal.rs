@@ -99,6 +99,26 @@ impl fmt::Display for Interval {
     }
 }
 
+/// Spells a duration so that it keeps its days apart from its hours, which differ in a zone.
+pub(super) fn spell_days_apart(span: value::Interval) -> Option<String> {
+    let days = i64::from(span.days);
+    let ms = span.micros / 1000;
+    if days.signum() * ms.signum() < 0 || span.months != 0 {
+        return None;
+    }
+
+    let sign = if days < 0 || ms < 0 { "-" } else { "" };
+    let rest = match ms.abs() {
+        ms if ms % 3_600_000 == 0 => format!("{}h", ms / 3_600_000),
+        ms => Interval::Milliseconds(ms).to_string(),
+    };
+    Some(match (days.abs(), ms) {
+        (0, _) => format!("{sign}{rest}"),
+        (days, 0) => format!("{sign}{days}d"),
+        (days, _) => format!("{sign}{days}d{rest}"),
+    })
+}
+
 pub(super) fn bind_interval(interval: &ast::Interval) -> Result<Node, JobError> {
     let parsed = match interval {
         ast::Interval {
@@ -171,19 +191,10 @@ pub(super) fn to_plain_number(number: &str) -> Option<String> {
     Some(format!("{}{whole}.{fraction}", if digits < 0 { "-" } else { "" }))
 }
 
-/// Adds midnight and the UTC offset to a timestamp that lacks them.
-pub(super) fn to_utc_timestamp(text: &str) -> String {
-    match text.get(10..) {
-        None | Some("") => format!("{text} 00:00Z"),
-        Some(time) if time.contains(['Z', 'z', '+', '-']) || time.ends_with("UTC") => text.to_owned(),
-        Some(_) => format!("{text}Z"),
-    }
-}
-
 /// Returns the type of a column that a function returns.
 pub(super) fn read_type(data_type: &DataType) -> Result<Type, JobError> {
     let target = read_cast_target(data_type)?;
-    Ok(target.to_released(None, Rules::V2).unwrap_or(target.kind))
+    Ok(target.find_finer_type().or(target.to_released(None, Rules::V2)).unwrap_or(target.kind))
 }
 
 pub(super) fn read_cast_target(data_type: &DataType) -> Result<CastTarget, JobError> {

@@ -46,8 +46,9 @@ use std::fmt::Display;
 
 use toml::{Table, Value};
 
-use self::statement::JsonCast;
+use self::statement::{JsonCast, Options};
 use crate::language::job::{Inputs, Job, JobError, Problem};
+use crate::language::time::Zone;
 use crate::language::value::Type;
 
 /// Job keys that are generated from the statement, and so must not appear next to `sql`.
@@ -83,13 +84,22 @@ pub fn job(text: &str) -> Result<Job, JobError> {
 }
 
 /// Builds the job of `sql` and the other keys of its file, which are in `description`.
-fn build_job(
+fn build_job(description: Table, sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Job, JobError> {
+    // The zone may be that of the statement's window, and is then known only after a translation.
+    let job = translate_job(description.clone(), sql, inputs, Options { json_cast, has_zone: false })?;
+    if job.zone.as_ref().is_none_or(Zone::is_utc) {
+        return Ok(job);
+    }
+    translate_job(description, sql, inputs, Options { json_cast, has_zone: true })
+}
+
+fn translate_job(
     mut description: Table,
     sql: &str,
     inputs: &Inputs,
-    json_cast: JsonCast,
+    options: Options,
 ) -> Result<Job, JobError> {
-    description.extend(statement::translate(sql, inputs, json_cast)?);
+    description.extend(statement::translate(sql, inputs, options)?);
 
     // TOML allows no other control character in a comment.
     let to_comment =

@@ -26,6 +26,7 @@ const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of 
 
 pub(super) struct Planner<'a> {
     pub(super) inputs: &'a Inputs,
+    has_zone: bool,
     /// The `WITH` queries in scope, innermost last. One that cannot be translated is an error only if it is used.
     named_queries: Vec<(String, Result<Relation, JobError>)>,
 }
@@ -67,14 +68,14 @@ impl<'q> Trailer<'q> {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(inputs: &'a Inputs) -> Result<Self, JobError> {
+    pub(super) fn new(inputs: &'a Inputs, has_zone: bool) -> Result<Self, JobError> {
         if inputs.tables.iter().any(|table| table.name == STREAM) {
             return Err(JobError::single(
                 "tables.source",
                 "this name is reserved for the stream in SQL jobs",
             ));
         }
-        Ok(Self { inputs, named_queries: Vec::new() })
+        Ok(Self { inputs, has_zone, named_queries: Vec::new() })
     }
 
     pub(super) fn plan_statement(mut self, query: &Query) -> Result<Table, JobError> {
@@ -165,6 +166,7 @@ impl<'a> Planner<'a> {
     ) -> Result<Relation, JobError> {
         reject_other_clauses(select)?;
         let mut relation = self.plan_from(&select.from)?;
+        relation.has_zone = self.has_zone;
         if let Some(condition) = &select.selection {
             let condition = Binder::new(&relation, &[]).bind(condition)?;
             relation.filter(&condition)?;

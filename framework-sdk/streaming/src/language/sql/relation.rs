@@ -9,9 +9,10 @@ use super::literal::Interval;
 use super::output::Output;
 use super::sql_type::SqlType;
 use super::{build_table, invalid, unsupported};
+use crate::language::job::expr::Context;
 use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::parser::parse_term;
-use crate::language::job::{AggregateFunction, JobError};
+use crate::language::job::{AggregateFunction, JobError, MAX_OPERATORS, Rules};
 use crate::language::value::{Column, Type};
 
 /// Number of columns that an error lists.
@@ -27,6 +28,8 @@ pub(super) struct Relation {
     pub(super) distinct: Option<Deduplication>,
     /// Whether a subquery has an `ORDER BY` without `LIMIT`. It is not applied, so nothing may depend on that order.
     pub(super) has_order_by: bool,
+    /// See [`super::statement::Options::has_zone`].
+    pub(super) has_zone: bool,
     /// Set after an aggregation or a sort. It then holds the whole job, and the fields are its expressions.
     pub(super) output: Option<Box<Output>>,
 }
@@ -135,6 +138,11 @@ impl Relation {
             let reason = "only GROUP BY can follow it; filter, join and select columns in the same SELECT or before it";
             return Err(unsupported("DISTINCT", reason));
         }
+        if self.operators.len() >= MAX_OPERATORS {
+            return Err(invalid(format!(
+                "the statement has more than {MAX_OPERATORS} computed columns, filters and joins; split the job"
+            )));
+        }
         self.operators.push(operator.into());
         Ok(())
     }
@@ -218,7 +226,11 @@ impl Relation {
         }
 
         let text = value.render_value(&self.fields)?;
-        parse_term(&text, &self.columns).map(|(_, kind)| kind).map_err(|error| unsupported(&text, error))
+        // Later rules give some decimals other types, on which the translation must not depend.
+        let context = Context::new(Rules::V3, None);
+        parse_term(&text, &self.columns, &context)
+            .map(|(_, kind)| kind)
+            .map_err(|error| unsupported(&text, error))
     }
 
     /// Replaces the aggregates and window bounds in `value` by new columns of their types.

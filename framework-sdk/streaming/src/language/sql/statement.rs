@@ -9,8 +9,8 @@ use sqlparser::parser::{Parser, ParserError};
 use sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 use toml::Table;
 
-use super::invalid;
 use super::query::Planner;
+use super::{invalid, unsupported};
 use crate::language::job::{Inputs, JobError, PatternBudget};
 
 /// The translated job contains the statement, and cannot be larger.
@@ -48,15 +48,24 @@ pub(super) enum JsonCast {
     Text,
 }
 
+/// What the translation of a statement depends on, besides the job's inputs.
+#[derive(Clone, Copy)]
+pub(super) struct Options {
+    pub(super) json_cast: JsonCast,
+    /// The job may have a zone other than UTC, so literals keep what a zone would tell apart. Under rules without a
+    /// zone, they parse to the same trees as otherwise.
+    pub(super) has_zone: bool,
+}
+
 /// Returns the job keys that `sql` stands for.
-pub(super) fn translate(sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Table, JobError> {
+pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options) -> Result<Table, JobError> {
     let budget = PatternBudget::current();
     let plan = || {
         if let Some(budget) = &budget {
             budget.install();
         }
-        match parse(sql, json_cast)?.as_slice() {
-            [Statement::Query(query)] => Planner::new(inputs)?.plan_statement(query),
+        match parse(sql, options.json_cast)?.as_slice() {
+            [Statement::Query(query)] => Planner::new(inputs, options.has_zone)?.plan_statement(query),
             _ => Err(invalid("expected one SELECT")),
         }
     };
@@ -85,6 +94,7 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
         )));
     }
     check_backtracking_depth(&tokens)?;
+    let foreign_clause = find_foreign_clause(&tokens);
     if json_cast == JsonCast::Text {
         replace_json_casts(&mut tokens);
     }
@@ -95,7 +105,31 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
         ParserError::RecursionLimitExceeded => {
             invalid(format!("the statement is nested deeper than {MAX_NESTING} levels"))
         }
-        other => invalid(other),
+        other => foreign_clause.unwrap_or_else(|| invalid(other)),
+    })
+}
+
+/// Returns the error for a clause of Flink's SQL at which the parser would only report an unexpected token.
+fn find_foreign_clause(tokens: &[TokenWithSpan]) -> Option<JobError> {
+    let keyword_of =
+        |token: &Token| if let Token::Word(word) = token { word.keyword } else { Keyword::NoKeyword };
+    let tokens: Vec<&Token> = tokens
+        .iter()
+        .map(|token| &token.token)
+        .filter(|token| !matches!(token, Token::Whitespace(_)))
+        .collect();
+
+    tokens.windows(2).find_map(|pair| match (keyword_of(pair[0]), keyword_of(pair[1])) {
+        (Keyword::FOR, Keyword::SYSTEM_TIME) => Some(unsupported(
+            "FOR SYSTEM_TIME AS OF",
+            "temporal joins are not supported; a JOIN always reads the current rows of a lookup table, so for a \
+             processing time, remove this clause; for earlier versions of a row, use Flink",
+        )),
+        (Keyword::MATCH_RECOGNIZE, _) if matches!(pair[1], Token::LParen) => Some(unsupported(
+            "MATCH_RECOGNIZE",
+            "patterns over rows are not supported; group by session(…) with first, last or string_agg, or use Flink",
+        )),
+        _ => None,
     })
 }
 

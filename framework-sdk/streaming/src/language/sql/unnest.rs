@@ -13,8 +13,9 @@ use super::literal::read_cast_target;
 use super::relation::{Field, Item, Relation, make_unique};
 use super::sql_type::SqlType;
 use super::{build_table, unsupported};
+use crate::language::job::JobError;
+use crate::language::job::expr::Context;
 use crate::language::job::expr::parser::parse_array;
-use crate::language::job::{JobError, Rules};
 use crate::language::value::{Column, Type};
 
 /// The functions, each with the one that computes its array. Each `json_` function is also known as `jsonb_`.
@@ -141,7 +142,8 @@ impl Relation {
             return Err(unsupported(&table, "too many column names; a second one needs WITH ORDINALITY"));
         }
         if let Some(data_type) = named.first().and_then(|column| column.data_type.as_ref()) {
-            kind = Some(read_cast_target(data_type)?.kind);
+            let target = read_cast_target(data_type)?;
+            kind = Some(target.find_finer_type().unwrap_or(target.kind));
         }
 
         let name = |index: usize, default: &str| {
@@ -226,7 +228,7 @@ impl Relation {
         keep_empty: bool,
     ) -> Result<Vec<String>, JobError> {
         let text = array.render_value(&self.fields)?;
-        parse_array(&text, &self.columns, Rules::default()).map_err(|error| unsupported(&text, error))?;
+        parse_array(&text, &self.columns, &Context::default()).map_err(|error| unsupported(&text, error))?;
         let mut operator = build_table([("unnest", text.into())]);
         if let Some(kind) = kind {
             operator.insert("type".to_owned(), kind.to_string().into());

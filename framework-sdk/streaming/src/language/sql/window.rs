@@ -7,6 +7,7 @@ use super::literal::Interval;
 use super::relation::Field;
 use super::unsupported;
 use crate::language::job::JobError;
+use crate::language::time::to_utc_timestamp;
 use crate::language::value::{Type, Value};
 
 pub(super) const FUNCTIONS: [&str; 3] = ["date_bin", "hop", "session"];
@@ -45,7 +46,7 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
             (Node::Text(zone), _) => ("zone", zone.clone()),
             // PostgreSQL's form, with the start of any one window.
             (Node::Timestamp(origin), Node::Interval(Interval::Milliseconds(step))) if options.len() == 1 => {
-                let Some(Value::Time(origin)) = Type::Time.parse(origin) else {
+                let Some(Value::Time(origin)) = Type::Time.parse(&to_utc_timestamp(origin)) else {
                     return Err(unsupported(origin, "not a valid timestamp"));
                 };
                 ("offset", Interval::Milliseconds(origin.rem_euclid(*step)).to_string())

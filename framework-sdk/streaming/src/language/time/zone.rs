@@ -43,7 +43,21 @@ impl Zone {
     }
 
     pub(crate) fn to_local_ms(&self, utc_ms: i64) -> i64 {
-        utc_ms.saturating_add(i64::from(self.rules.to_offset(clamp_to_second(utc_ms)).seconds()) * 1000)
+        utc_ms.saturating_add(self.offset_ms(utc_ms))
+    }
+
+    /// Returns how far the wall clock is ahead of UTC at an instant.
+    pub(crate) fn offset_ms(&self, utc_ms: i64) -> i64 {
+        i64::from(self.rules.to_offset(clamp_to_second(utc_ms)).seconds()) * 1000
+    }
+
+    /// Returns a name such as `CEST`.
+    pub(crate) fn abbreviation_at(&self, utc_ms: i64) -> String {
+        self.rules.to_offset_info(clamp_to_second(utc_ms)).abbreviation().to_owned()
+    }
+
+    pub(crate) fn is_utc(&self) -> bool {
+        matches!(self.name(), "UTC" | "Etc/UTC" | "GMT" | "+00:00")
     }
 
     /// Returns the instant of a local time. As in RFC 5545, a time that occurs twice means its first occurrence, and a

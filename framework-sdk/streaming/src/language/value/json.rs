@@ -21,7 +21,12 @@ impl Value {
     pub(crate) fn write_json(&self, out: &mut String) {
         match self {
             Self::Null => out.push_str("null"),
-            Self::Bool(_) | Self::Int(_) | Self::Decimal(_) | Self::Float(_) | Self::Json(_) => {
+            Self::Bool(_)
+            | Self::Int(_)
+            | Self::Decimal(_)
+            | Self::ScaledDecimal { .. }
+            | Self::Float(_)
+            | Self::Json(_) => {
                 self.write_text(out);
             }
             Self::Time(_) | Self::TimeMicros(_) | Self::Date(_) | Self::Interval(_) => {

@@ -108,7 +108,10 @@ fn interpolate(low: &Value, high: &Value, parts: i128, scale: i128) -> Option<Va
 
     match (low, high) {
         (Value::Int(low), Value::Int(high)) => exact((*low).into(), (*high).into()),
-        (Value::Decimal(low), Value::Decimal(high)) => exact(*low, *high),
+        (Value::Decimal(low), Value::Decimal(high))
+        | (Value::ScaledDecimal { units: low, .. }, Value::ScaledDecimal { units: high, .. }) => {
+            exact(*low, *high)
+        }
         (Value::Float(low), Value::Float(high)) => {
             let step = high.get() - low.get();
             // The difference of two floats may be out of range.

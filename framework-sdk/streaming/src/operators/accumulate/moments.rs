@@ -30,7 +30,7 @@ impl Moments {
     pub(super) fn add(&mut self, value: &Value) -> Result<(), Overflow> {
         let (significand, exponent) = match value {
             Value::Int(v) => (i128::from(*v), 0),
-            Value::Decimal(v) => (*v, 0),
+            Value::Decimal(v) | Value::ScaledDecimal { units: v, .. } => (*v, 0),
             Value::Float(v) => decompose(v.get()),
             _ => return Ok(()),
         };

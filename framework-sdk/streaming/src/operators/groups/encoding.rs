@@ -1,5 +1,6 @@
 //! The postcard encoding of integers and values, written and read without allocation. Keys stay in this form in memory.
 
+use crate::language::value::decimal::MAX_SCALE;
 use crate::language::value::{Float, Interval, Value};
 
 /// A [`Value`] that borrows its text, which is not yet checked to be UTF-8.
@@ -16,6 +17,7 @@ pub(crate) enum PackedValue<'a> {
     TimeMicros(i64),
     Interval(Interval),
     Json(&'a [u8]),
+    ScaledDecimal { scale: u8, units: i128 },
 }
 
 impl PackedValue<'_> {
@@ -26,6 +28,7 @@ impl PackedValue<'_> {
             Self::Bool(v) => Value::Bool(v),
             Self::Int(v) => Value::Int(v),
             Self::Decimal(v) => Value::Decimal(v),
+            Self::ScaledDecimal { scale, units } => Value::ScaledDecimal { scale, units },
             Self::Time(v) => Value::Time(v),
             Self::Float(v) => Value::Float(v),
             Self::Date(v) => Value::Date(v),
@@ -89,6 +92,10 @@ pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
             write_signed(v.days.into(), out);
             return write_signed(v.micros.into(), out);
         }
+        Value::ScaledDecimal { scale, units } => {
+            out.extend([11, *scale]);
+            return write_signed(*units, out);
+        }
         Value::Json(text) => {
             out.push(10);
             write_unsigned(text.len() as u64, out);
@@ -151,6 +158,10 @@ impl<'a> Reader<'a> {
             10 => {
                 let length = usize::try_from(self.read_unsigned()?).ok()?;
                 PackedValue::Json(self.0.split_off(..length)?)
+            }
+            11 => {
+                let scale = self.read_byte().filter(|scale| u32::from(*scale) <= MAX_SCALE)?;
+                PackedValue::ScaledDecimal { scale, units: self.read_signed()? }
             }
             _ => return None,
         })
@@ -223,6 +234,7 @@ mod tests {
             (7, Value::Date(i32::MIN)),
             (8, Value::TimeMicros(i64::MAX)),
             (9, Value::Interval(Interval::new(-1, i32::MAX, i64::MIN))),
+            (11, Value::ScaledDecimal { scale: 18, units: i128::MIN }),
             (10, Value::Json("[\"é\"]".to_owned())),
         ] {
             let mut bytes = Vec::new();

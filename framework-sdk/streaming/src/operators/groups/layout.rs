@@ -120,7 +120,7 @@ impl GroupLayout {
             let addend = match value {
                 Some(Value::Null) => continue,
                 Some(Value::Int(v)) => i128::from(*v),
-                Some(Value::Decimal(v)) => *v,
+                Some(Value::Decimal(v) | Value::ScaledDecimal { units: v, .. }) => *v,
                 _ => 0,
             };
             match *cell {

@@ -75,7 +75,9 @@ pub(super) fn write_normalized_key(key: &[u8], out: &mut Vec<u8>) {
                 out.extend(normalize(v.months.into()));
                 out.extend(normalize(v.days.into()));
             }
-            PackedValue::Decimal(v) => out.extend((v ^ i128::MIN).to_be_bytes()),
+            PackedValue::Decimal(v) | PackedValue::ScaledDecimal { units: v, .. } => {
+                out.extend((v ^ i128::MIN).to_be_bytes())
+            }
             PackedValue::Float(v) => {
                 let bits = v.get().to_bits().cast_signed();
                 out.extend(normalize(if bits < 0 { bits ^ i64::MAX } else { bits }));

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::{Form, Projected, Step, UnnestStep, index_of};
 use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::expr::cast::Conversion;
-use crate::language::job::{Job, Join, Operator, Projection, Rules, Term, Unnest};
+use crate::language::job::{Correction, Job, Join, Operator, Projection, Term, Unnest};
 use crate::language::value::{Column, Type, Value};
 
 pub(super) fn compile<T>(job: &Job, create_table: &dyn Fn(&Join) -> T) -> Vec<Step<T>> {
@@ -43,7 +43,7 @@ impl<T> Compiler<'_, T> {
             }
             Operator::Map(output, term) => {
                 let term = self.link_all(term.clone());
-                let can_carry = self.job.rules > Rules::V2
+                let can_carry = self.job.rules.applies(Correction::ExactExpressions)
                     && output.kind == Type::Decimal
                     && !matches!(term, Term::Column(_) | Term::Literal(_));
                 let index = self.place(&output.name, can_carry.then_some(self.steps.len()));
@@ -98,7 +98,7 @@ impl<T> Compiler<'_, T> {
 
         UnnestStep {
             array: self.link_all(unnest.array.clone()),
-            conversion: Conversion::new(Type::Json, unnest.output.kind, None),
+            conversion: Conversion::new(Type::Json, unnest.output.kind, None).in_zone(unnest.zone.clone()),
             name: unnest.output.name.clone(),
             element: self.place(&unnest.output.name, None),
             position: unnest.position.as_ref().map(|name| self.place(name, None)),

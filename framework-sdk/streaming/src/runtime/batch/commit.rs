@@ -170,6 +170,7 @@ mod tests {
             absent_columns: None,
             absences: Box::default(),
             cut_columns: Default::default(),
+            zeroed_columns: Default::default(),
             drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::SlotResult;
-use crate::language::job::{AggregateFunction, AggregateValue, Job, MAX_BATCH_RECORDS, Rules};
+use crate::language::job::{AggregateFunction, AggregateValue, Correction, Job, MAX_BATCH_RECORDS};
 use crate::language::value::Type;
 use crate::operators::count_groups_per_row;
 use crate::storage::register::Plan;
@@ -94,7 +94,7 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
 
     let value_bytes = |value: &AggregateValue| match value.function {
         // An executor of a release starts with the node of a B-tree.
-        AggregateFunction::CountDistinct if job.rules < Rules::V3 => 14 * VALUE_BYTES,
+        AggregateFunction::CountDistinct if !job.rules.applies(Correction::CompactState) => 14 * VALUE_BYTES,
         AggregateFunction::CountDistinct => 5 * VALUE_BYTES,
         AggregateFunction::Sum | AggregateFunction::Avg if value.output == Type::Float => 7 * VALUE_BYTES,
         AggregateFunction::First | AggregateFunction::Last => 3 * VALUE_BYTES,
@@ -111,6 +111,7 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::language::job::Rules;
     use crate::storage::position::{Position, Range};
 
     const FILES: &str = "sink = { kind = 'files', path = '/out' }";

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::connectors::source::Wakeup;
-use crate::language::job::{Job, Rules};
+use crate::language::job::{Correction, Job};
 
 /// The shortest gap, and the shortest time between two polls.
 const MIN_GAP: Duration = Duration::from_millis(10);
@@ -51,7 +51,8 @@ const TEMPORARY_TABLE_GAP: Duration = Duration::from_millis(25);
 /// Returns whether the batches of an endless job follow its input so closely that their fixed costs set its latency.
 /// A job of a release keeps the parts and statistics that its users know.
 pub(crate) fn has_frequent_batches(job: &Job) -> bool {
-    let has_short_interval = job.batch.interval <= MAX_POLL_INTERVAL && job.rules >= Rules::V3;
+    let has_short_interval =
+        job.batch.interval <= MAX_POLL_INTERVAL && job.rules.applies(Correction::BatchesOnArrival);
     !job.source.finite && (job.starts_on_arrival() || has_short_interval)
 }
 

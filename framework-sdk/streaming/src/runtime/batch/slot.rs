@@ -68,6 +68,7 @@ pub(super) struct SlotProgress {
     pub(super) drift: Vec<DriftFinding>,
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
+    zeroed_columns: BTreeSet<String>,
     pub(super) groups: Option<GroupTable>,
     /// The event time of the current record, if the aggregation needs it finer than in milliseconds.
     precise_time: Option<i64>,
@@ -172,6 +173,7 @@ impl SlotRunner {
             .publish(&self.job, task, self.disk)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
         progress.absences.tables = self.pipeline.list_table_usage();
+        progress.zeroed_columns = self.pipeline.zeroed.take();
         Ok(progress)
     }
 
@@ -209,6 +211,7 @@ impl SlotRunner {
             late: progress.late,
             bad: progress.bad,
             cut_columns: progress.cut_columns,
+            zeroed_columns: progress.zeroed_columns,
             samples: progress.samples,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,

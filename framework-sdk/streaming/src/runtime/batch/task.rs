@@ -102,6 +102,9 @@ pub(crate) struct SlotResult {
     pub(crate) bad: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cut_columns: CutColumns,
+    /// The decimal columns in which rounding has made 0 of another number.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) zeroed_columns: BTreeSet<String>,
     pub(crate) max_event_ms: Option<i64>,
     /// Latest event time per partition, for partitioned sources.
     #[serde(default)]

@@ -346,6 +346,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let outcome = self.merge(&plan, results, watermark_ms).await?;
         self.stalls.set(StallReason::Checkpoint, None);
 
+        self.report_zeroed_columns(&outcome.results);
+
         // Excludes the time spent scanning the next batch's input.
         let ms = millis(slot_time + merge_started.elapsed());
         self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));

@@ -29,7 +29,8 @@ use serde_json::Value as Json;
 use serde_json::value::RawValue;
 
 use crate::language::job::CallError;
-use crate::language::value::{Column, Type, Value, parse_decimal};
+use crate::language::value::decimal::parse_units;
+use crate::language::value::{COMPUTED_LIMIT, Column, Type, Value, scaled_decimal};
 
 /// Deserializes a row into a record. Columns without a matching field are ignored.
 pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> Result<T, Box<CallError>> {
@@ -80,14 +81,30 @@ fn json_to_value(field: Json, kind: Type) -> Option<Value> {
         (Type::Float, Json::Number(number)) => number.as_f64().and_then(Value::float),
         (Type::Time, Json::Number(number)) => number.as_i64().map(Value::Time),
         (Type::TimeMicros, Json::Number(number)) => number.as_i64().map(Value::TimeMicros),
-        (Type::Decimal, Json::Number(number)) => {
-            parse_decimal(&format!("{:.6}", number.as_f64()?)).map(Value::Decimal)
-        }
-        (Type::Decimal | Type::Time | Type::TimeMicros | Type::Date | Type::Interval, Json::String(text)) => {
+        (Type::Decimal | scaled_decimal!(), Json::Number(number)) => round_to_decimal(&number, kind),
+        (Type::Decimal | scaled_decimal!(), Json::String(text)) => parse_computed(text.trim(), kind),
+        (Type::Time | Type::TimeMicros | Type::Date | Type::Interval, Json::String(text)) => {
             kind.parse(&text)
         }
         _ => None,
     }
+}
+
+/// A number that would become 0 stays a float, so that the pipeline can report it when it rounds it.
+fn round_to_decimal(number: &serde_json::Number, kind: Type) -> Option<Value> {
+    let float = number.as_f64()?;
+    let places = kind.places() as usize;
+
+    // With 18 places, the binary error of a float would show.
+    let shortest = kind.declared_scale().and_then(|_| parse_computed(&number.to_string(), kind));
+    let value = shortest.or_else(|| parse_computed(&format!("{float:.places$}"), kind))?;
+    if value.is_decimal_zero() && float != 0.0 { Value::float(float) } else { Some(value) }
+}
+
+/// Parses a decimal in the range of those that expressions compute, which a function may pass on.
+fn parse_computed(text: &str, kind: Type) -> Option<Value> {
+    let units = parse_units(text, kind.places())?;
+    kind.to_decimal(units).filter(|_| kind != Type::Decimal || units.abs() < COMPUTED_LIMIT)
 }
 
 /// Returns the mismatches between record type `T` and `columns`. With `require_all`, every column must have a field.
@@ -126,7 +143,7 @@ fn sample_value(kind: Type) -> Value {
     match kind {
         Type::Text => Value::Text(String::new()),
         Type::Int => Value::Int(0),
-        Type::Decimal => Value::Decimal(0),
+        Type::Decimal | scaled_decimal!() => Value::Decimal(0),
         Type::Float => Value::float(0.0).unwrap_or(Value::Null),
         Type::Bool => Value::Bool(false),
         Type::Time => Value::Time(0),
@@ -256,6 +273,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer {
             Value::Float(value) => visitor.visit_f64(value.get()),
             Value::Text(text) => visitor.visit_string(text),
             Value::Decimal(_)
+            | Value::ScaledDecimal { .. }
             | Value::Time(_)
             | Value::TimeMicros(_)
             | Value::Date(_)
@@ -274,7 +292,9 @@ impl<'de> Deserializer<'de> for FieldDeserializer {
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         match self.0 {
-            Value::Decimal(_) => visitor.visit_f64(self.text().parse::<f64>().map_err(RecordError::custom)?),
+            Value::Decimal(_) | Value::ScaledDecimal { .. } => {
+                visitor.visit_f64(self.text().parse::<f64>().map_err(RecordError::custom)?)
+            }
             // An `f64` could be read from an int column, but not written back to one.
             Value::Int(value) => Err(RecordError::invalid_type(Unexpected::Signed(value), &visitor)),
             _ => self.deserialize_any(visitor),

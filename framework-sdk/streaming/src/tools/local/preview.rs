@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 
 use crate::connectors::parquet::open_rows;
 use crate::language::job::{Job, SinkCompression, SinkFormat};
-use crate::language::value::{Column, Type};
+use crate::language::value::Column;
 use crate::storage::InputFile;
 
 /// The fields of a row, with `None` for null.
@@ -76,7 +76,7 @@ pub(crate) fn read_json_rows(
             "null" => None,
             string if string.starts_with('"') => serde_json::from_str(string).ok(),
             // Parquet pads a decimal to the scale of its column.
-            number if column.kind == Type::Decimal && number.contains('.') => {
+            number if column.kind.is_decimal() && number.contains('.') => {
                 Some(number.trim_end_matches('0').trim_end_matches('.').to_owned())
             }
             other => Some(other.to_owned()),

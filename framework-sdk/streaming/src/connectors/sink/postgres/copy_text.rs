@@ -1,7 +1,7 @@
 //! Reads staged rows, which are in the text format of `COPY`, back: for the server to parse one by one, and for dead
 //! letters.
 
-use crate::language::value::{Column, Type};
+use crate::language::value::{Column, Type, scaled_decimal};
 
 /// Converts staged rows into `COPY` rows of two numbers and a `bytea` that holds the row as a record literal. No value
 /// and no database encoding can make the server reject those.
@@ -42,7 +42,10 @@ pub(crate) fn render_as_json(line: &str, columns: &[Column]) -> String {
     let member = |(column, field): (&Column, Option<String>)| {
         let value = match (field, column.kind) {
             (None, _) => "null".to_owned(),
-            (Some(text), Type::Int | Type::Decimal | Type::Float | Type::Bool | Type::Json) => text,
+            (
+                Some(text),
+                Type::Int | Type::Decimal | scaled_decimal!() | Type::Float | Type::Bool | Type::Json,
+            ) => text,
             (Some(text), _) => quote(&text),
         };
         format!("{}:{value}", quote(&column.name))

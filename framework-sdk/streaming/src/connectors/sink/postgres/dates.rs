@@ -5,7 +5,7 @@ use super::session::Session;
 use super::sql::literal;
 use crate::connectors::sink::PublishError;
 use crate::language::job::expr::quote_name;
-use crate::language::job::{Job, Operator, Rules, TimeFormat, Window};
+use crate::language::job::{Correction, Job, Operator, TimeFormat, Window};
 use crate::language::time::Zone;
 
 /// 2024-01-01 and 2024-07-01, of which one is in daylight saving time, if a zone has that.
@@ -77,10 +77,18 @@ impl DateCheck {
 impl TimeColumn {
     fn new(job: &Job, name: String) -> Self {
         let origin = trace_origin(job, &name);
+        if let Some(zone) = job.find_output_zone(&name).filter(is_ahead)
+            && matches!(origin, Origin::Computed)
+        {
+            // A computed day, such as that of `date_trunc`, starts at midnight in this zone.
+            return Self { name, zone_ahead: Some(zone), is_refused: true };
+        }
+
         let zone_ahead = find_zone_ahead(job, &origin);
         // A job that is restored from the savepoint of a release has committed nothing either.
-        let is_refused =
-            zone_ahead.is_some() && !matches!(origin, Origin::Computed) && job.rules >= Rules::V3;
+        let is_refused = zone_ahead.is_some()
+            && !matches!(origin, Origin::Computed)
+            && job.rules.applies(Correction::PostgresDates);
         Self { name, zone_ahead, is_refused }
     }
 
@@ -91,7 +99,7 @@ impl TimeColumn {
             .map(|zone| format!(", which is a day early for a midnight in {}", zone.name()));
         format!(
             "column `{}` is a time in the job and a date in the table, so it gets its day in UTC{}; declare it with \
-             `type = \"date\"`, or compute the date in the job",
+             `type = \"date\"`, or cast it to a date in the job",
             self.name.escape_debug(),
             early.unwrap_or_default()
         )
@@ -150,7 +158,11 @@ fn find_zone_ahead(job: &Job, origin: &Origin<'_>) -> Option<Zone> {
             times.map(|column| find_applied_zone(job, &column.name)).chain([window_zone]).collect()
         }
     };
-    zones.into_iter().flatten().find(|zone| SEASONS_MS.iter().any(|ms| zone.to_local_ms(*ms) > *ms))
+    zones.into_iter().flatten().find(is_ahead)
+}
+
+fn is_ahead(zone: &Zone) -> bool {
+    SEASONS_MS.iter().any(|ms| zone.offset_ms(*ms) > 0)
 }
 
 /// Returns the zone of a source column, unless its format counts from the Unix epoch.
@@ -174,6 +186,7 @@ fn is_date(table: &str, column: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::language::job::Rules;
     use crate::language::job::edit;
 
     fn list_refused(sql: &str, rules: Rules) -> Vec<String> {

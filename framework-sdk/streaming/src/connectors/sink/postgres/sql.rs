@@ -277,7 +277,7 @@ fn sql_type(kind: Type) -> &'static str {
     match kind {
         Type::Text => "text",
         Type::Int => "bigint",
-        Type::Decimal => "numeric",
+        Type::Decimal | crate::language::value::scaled_decimal!() => "numeric",
         Type::Float => "double precision",
         Type::Bool => "boolean",
         Type::Time | Type::TimeMicros => "timestamptz",

@@ -3,6 +3,7 @@
 use crate::connectors::parquet::HYBRID_CALENDAR_MARK;
 use crate::language::time::{self, TimeParser, Zone};
 use crate::language::value::Type;
+use crate::language::value::decimal::{MAX_PRECISION, MAX_SCALE};
 use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, split_digits};
 
 /// What other tools write for a missing or non-finite value, in lowercase and without a sign.
@@ -32,13 +33,15 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
     if parses(declared, Type::Decimal) {
         remedies.push("`type = \"decimal\"` or `\"float\"`".to_owned());
     } else if parses(declared, Type::Float) {
-        let limit = if kind == Type::Int {
-            "64 bits and no fraction"
-        } else {
-            "12 digits before the point and 6 after it"
+        let limit = match kind.declared_scale() {
+            Some(scale) => format!("{scale} of its {MAX_PRECISION} digits after the point"),
+            None if kind == Type::Int => "64 bits and no fraction".to_owned(),
+            None => "12 digits before the point and 6 after it".to_owned(),
         };
+        let exact = (kind.places()..=MAX_SCALE).map(Type::with_scale).find(|kind| parses(declared, *kind));
+        let exact = exact.unwrap_or(Type::Text);
         return Some(format!(
-            "this type has {limit}; set `type = \"float\"`, or `\"text\"` to keep every digit"
+            "this type has {limit}; set `type = \"float\"`, or `\"{exact}\"` to keep every digit"
         ));
     }
 

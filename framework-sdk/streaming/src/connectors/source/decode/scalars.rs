@@ -71,6 +71,11 @@ impl FieldParser<'_> {
             (Scalar::Int(number), Type::Int) => Some(Value::Int(number)),
             (Scalar::Float(number), Type::Float) => Value::float(number),
             (Scalar::Decimal { unscaled, scale }, Type::Decimal) => convert_decimal(unscaled, scale),
+            (Scalar::Decimal { unscaled, scale }, kind)
+                if kind.declared_scale().map(usize::from) == Some(scale) =>
+            {
+                kind.to_decimal(unscaled).filter(|value| self.fits_precision(index, value))
+            }
             (Scalar::Date(days), Type::Date) => Some(Value::Date(days)),
             (Scalar::Time(time), Type::Time | Type::TimeMicros) => self.convert_ordinary_time(index, time),
             _ => None,

@@ -16,7 +16,7 @@ use super::gzip::GzipReader;
 use super::name::partition_values;
 use crate::connectors::parquet::{DigestStream, RowReader, list_map_values, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
-use crate::language::job::{Compression, Correction, Directory, FileFormat, Input, Rules, Source};
+use crate::language::job::{Compression, Correction, Directory, FileFormat, Input, Source};
 use crate::language::value::Column;
 use crate::storage::InputFile;
 
@@ -238,7 +238,7 @@ pub(crate) fn directory_of<'a>(source: &'a Source, name: &str) -> Result<&'a Dir
 
 /// Returns whether `name` is a Parquet file whose offsets count row digests.
 pub(crate) fn has_digests(source: &Source, name: &str) -> bool {
-    source.notation.rules >= Rules::V3
+    source.notation.rules.applies(Correction::ParquetValues)
         && matches!(&source.input, Input::Files(dir) if dir.format_of(name) == FileFormat::Parquet)
 }
 

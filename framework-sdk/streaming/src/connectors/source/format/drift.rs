@@ -28,7 +28,9 @@ fn loses_spelling(text: &str, value: &Value) -> bool {
     let text = text.trim();
     match value {
         Value::Bool(_) => !text.eq_ignore_ascii_case("true") && !text.eq_ignore_ascii_case("false"),
-        Value::Int(_) | Value::Decimal(_) => is_code(text) || has_bare_exponent(text),
+        Value::Int(_) | Value::Decimal(_) | Value::ScaledDecimal { .. } => {
+            is_code(text) || has_bare_exponent(text)
+        }
         Value::Float(_) => is_code(text) || is_rounded(text, value),
         _ => false,
     }
@@ -95,7 +97,7 @@ impl<'a> DriftDetector<'a> {
     /// Checks the value of column `index`, which was parsed from the untyped field `text`.
     pub(crate) fn check_field(&mut self, index: usize, text: &str, value: &Value) -> Result<(), FormatError> {
         let column = &self.source.columns[index].name;
-        if matches!(value, Value::Decimal(_))
+        if matches!(value, Value::Decimal(_) | Value::ScaledDecimal { .. })
             && is_padded(text.trim())
             && self.keys.watch_zeros.contains(column)
         {
@@ -124,7 +126,14 @@ impl<'a> DriftDetector<'a> {
     fn check_member(&mut self, index: usize, member: &str, value: &Value) -> Result<(), FormatError> {
         let string = member.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
         match (value, string) {
-            (Value::Int(_) | Value::Decimal(_) | Value::Float(_) | Value::Bool(_), Some(text)) => {
+            (
+                Value::Int(_)
+                | Value::Decimal(_)
+                | Value::ScaledDecimal { .. }
+                | Value::Float(_)
+                | Value::Bool(_),
+                Some(text),
+            ) => {
                 self.check_spelling(index, text, value)?;
             }
             // JSON has no codes among its numbers.
@@ -165,7 +174,14 @@ impl<'a> DriftDetector<'a> {
 
         for (index, (origin, value)) in layout.origins.iter().zip(values).enumerate() {
             if let ColumnOrigin::Field(number) = origin
-                && matches!(value, Value::Bool(_) | Value::Int(_) | Value::Decimal(_) | Value::Float(_))
+                && matches!(
+                    value,
+                    Value::Bool(_)
+                        | Value::Int(_)
+                        | Value::Decimal(_)
+                        | Value::ScaledDecimal { .. }
+                        | Value::Float(_)
+                )
                 && let Some(text) = text_of(*number).and_then(|text| str::from_utf8(text).ok())
             {
                 self.check_field(index, text, value)?;

@@ -4,11 +4,12 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::calendar::to_local;
 use super::datum::Datum;
 use super::exact::{Exact, Rounding};
 use super::warnings::Difference;
 use super::{EvalError, json};
-use crate::language::job::Rules;
+use crate::language::job::{Correction, Rules};
 use crate::language::time::{self, Zone};
 use crate::language::value::{self, DECIMAL_DIGITS, Type, Value};
 
@@ -95,14 +96,24 @@ impl CastTarget {
 
     /// Returns the type that a release would have cast to, if that is what `rules` ask for.
     pub(crate) fn to_released(self, from: Option<Type>, rules: Rules) -> Option<Type> {
-        self.released.filter(|to| rules == Rules::V2 && is_released(from.unwrap_or(*to)))
+        self.released
+            .filter(|to| !rules.applies(Correction::ExactExpressions) && is_released(from.unwrap_or(*to)))
     }
 
     /// Returns whether SQL can cast a column to it with a `project`. New casts to more places than a `decimal` column
     /// has need a `map`, which carries them on.
     pub(crate) fn fits_projection(self) -> bool {
-        self.released.is_some()
-            || !matches!(self.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
+        self.released.is_some() || self.find_finer_type().is_none()
+    }
+
+    /// Returns the type with its scale, if that is more than a plain `decimal` has.
+    pub(crate) fn find_finer_type(self) -> Option<Type> {
+        match self.size {
+            Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS => {
+                Some(Type::with_scale(scale.unsigned_abs()))
+            }
+            _ => None,
+        }
     }
 
     /// Returns how a database's cast from that type differs, if it does.
@@ -157,20 +168,27 @@ impl fmt::Display for CastSize {
 }
 
 /// A cast under the current rules. Without a size, it serializes as a released cast does.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Conversion {
     pub(super) from: Type,
     pub(super) to: Type,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) size: Option<CastSize>,
+    /// The zone of dates, and of texts without an offset. `None` means UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) zone: Option<Zone>,
 }
 
 impl Conversion {
     pub(crate) fn new(from: Type, to: Type, size: Option<CastSize>) -> Self {
-        Self { from, to, size }
+        Self { from, to, size, zone: None }
     }
 
-    pub(super) fn apply(self, datum: &Datum<'_>) -> Result<Datum<'static>, EvalError> {
+    pub(crate) fn in_zone(self, zone: Option<Zone>) -> Self {
+        Self { zone, ..self }
+    }
+
+    pub(super) fn apply(&self, datum: &Datum<'_>) -> Result<Datum<'static>, EvalError> {
         let failure = EvalError::Cast { from: self.from, to: self.to };
         let Some(CastSize::Digits(precision, scale)) = self.size else {
             return self.convert(datum).ok_or(failure);
@@ -182,11 +200,11 @@ impl Conversion {
         if rounded.abs()?.compare(&limit).is_ge() {
             return Err(EvalError::Precision { precision, scale });
         }
-        Ok(Datum::Exact(rounded, Type::Decimal))
+        Ok(Datum::Exact(rounded, self.to))
     }
 
     /// Converts the JSON text of an element or a member. A string converts as its content does.
-    pub(super) fn apply_to_json(self, json: &str) -> Result<Datum<'static>, EvalError> {
+    pub(super) fn apply_to_json(&self, json: &str) -> Result<Datum<'static>, EvalError> {
         let value = match self.to {
             Type::Json => Value::Json(json.to_owned()),
             Type::Text => json::to_text(json)?,
@@ -195,8 +213,8 @@ impl Conversion {
         if self.size.is_some() { self.apply(&value.into()) } else { Ok(value.into()) }
     }
 
-    fn convert(self, datum: &Datum<'_>) -> Option<Datum<'static>> {
-        let value = match (datum.as_value(), self.to) {
+    fn convert(&self, datum: &Datum<'_>) -> Option<Datum<'static>> {
+        let value = match (datum.as_value(), self.to.without_scale()) {
             (Some(Value::Null), _) => Value::Null,
             (_, Type::Text) => Value::Text(datum.to_text().into_owned()),
             (Some(Value::Json(json)), to) if to != Type::Json => {
@@ -208,10 +226,22 @@ impl Conversion {
                 return self.convert(&scalar);
             }
             (Some(Value::Text(text)), Type::Decimal) => {
-                return Some(Datum::Exact(Exact::parse(text.trim())?, Type::Decimal));
+                return Some(Datum::Exact(Exact::parse(text.trim())?, self.to));
             }
             (Some(Value::Text(text)), Type::Time | Type::TimeMicros) => {
-                self.to_time(time::parse_precise(text.trim(), Some(&Zone::utc()))?.micros()?.into())?
+                let time = match &self.zone {
+                    Some(zone) => time::parse_precise(text.trim(), Some(zone)),
+                    None => time::parse_precise(text.trim(), Some(&Zone::utc())),
+                };
+                self.to_time(time?.micros()?.into())?
+            }
+            (Some(Value::Date(days)), Type::Time | Type::TimeMicros) if let Some(zone) = &self.zone => {
+                Value::Time(zone.to_utc_ms(i64::from(*days) * time::DAY_MS)).cast(self.to)?
+            }
+            (Some(time @ (Value::Time(_) | Value::TimeMicros(_))), Type::Date)
+                if let Some(zone) = &self.zone =>
+            {
+                build_time(to_local(time.epoch_micros()?, zone)?, Type::Time)?.cast(Type::Date)?
             }
             (Some(time @ (Value::Time(_) | Value::TimeMicros(_))), Type::Time | Type::TimeMicros) => {
                 self.to_time(time.epoch_micros()?)?
@@ -220,10 +250,12 @@ impl Conversion {
             (Some(Value::Float(float)), Type::Int) => {
                 Value::float(float.get().round_ties_even())?.cast(Type::Int)?
             }
-            (None | Some(Value::Decimal(_)), Type::Int) => Value::Int(datum.to_exact()?.to_i64()?),
-            (_, Type::Decimal) => return Some(Datum::Exact(datum.to_exact()?, Type::Decimal)),
+            (None | Some(Value::Decimal(_) | Value::ScaledDecimal { .. }), Type::Int) => {
+                Value::Int(datum.to_exact()?.to_i64()?)
+            }
+            (_, Type::Decimal) => return Some(Datum::Exact(datum.to_exact()?, self.to)),
             (None, Type::Float) => Value::float(datum.to_f64()?)?,
-            (None | Some(Value::Decimal(_)), Type::Time | Type::TimeMicros) => {
+            (None | Some(Value::Decimal(_) | Value::ScaledDecimal { .. }), Type::Time | Type::TimeMicros) => {
                 Value::Int(datum.to_exact()?.to_whole()?).cast(self.to)?
             }
             (None, to) => to.parse(&datum.to_text())?,
@@ -232,7 +264,7 @@ impl Conversion {
         Some(value.into())
     }
 
-    fn to_time(self, mut micros: i128) -> Option<Value> {
+    fn to_time(&self, mut micros: i128) -> Option<Value> {
         // As in the releases, the milliseconds of a text are rounded down.
         if let Some(CastSize::Fraction(digits)) = self.size
             && (self.from, digits) != (Type::Text, 3)

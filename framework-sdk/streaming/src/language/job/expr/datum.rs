@@ -5,13 +5,14 @@ use std::cmp::Ordering;
 
 use super::exact::Exact;
 use super::{EvalError, OUT_OF_RANGE};
-use crate::language::value::{Type, Value};
+use crate::language::value::decimal::MAX_PRECISION;
+use crate::language::value::{Type, Value, scaled_decimal};
 
 #[derive(Clone, Debug)]
 pub(super) enum Datum<'a> {
     /// Unlike a column, it may be JSON's `null`.
     Value(Cow<'a, Value>),
-    /// A number, and whether its type is `int` or `decimal`. An `int` takes this form only beyond 64 bits.
+    /// A number, and its type, which is `int` or a decimal. An `int` takes this form only beyond 64 bits.
     Exact(Exact, Type),
 }
 
@@ -48,6 +49,10 @@ impl<'a> Datum<'a> {
     #[inline]
     pub(super) fn is_null(&self) -> bool {
         self.as_value().is_some_and(Value::is_null)
+    }
+
+    pub(super) fn is_nonzero(&self) -> bool {
+        self.to_exact().is_some_and(|number| number.sign() != 0)
     }
 
     pub(super) fn is_float(&self) -> bool {
@@ -107,7 +112,7 @@ impl<'a> Datum<'a> {
     }
 
     /// Returns the value for a column. This is the only place where a decimal is rounded without being asked for. Its
-    /// magnitude must be below `limit` millionths.
+    /// magnitude must be below `limit` millionths, unless it has a declared scale.
     #[inline]
     pub(super) fn store(self, limit: i128) -> Result<Cow<'a, Value>, EvalError> {
         match self {
@@ -116,6 +121,11 @@ impl<'a> Datum<'a> {
             }
             Self::Value(value) => Ok(value),
             Self::Exact(_, Type::Int) => Err(OUT_OF_RANGE),
+            Self::Exact(number, kind @ scaled_decimal!()) => {
+                let scale = kind.places().cast_signed();
+                let value = number.to_units(scale.into()).and_then(|units| kind.to_decimal(units));
+                value.map(Cow::Owned).ok_or(EvalError::Precision { precision: MAX_PRECISION, scale })
+            }
             Self::Exact(number, _) => {
                 let millionths =
                     number.to_millionths().filter(|millionths| (1 - limit..limit).contains(millionths));

@@ -127,6 +127,9 @@ impl Exact {
         match value {
             Value::Int(number) => Some(Self::whole((*number).into())),
             Value::Decimal(millionths) => Some(Self::from_millionths(*millionths)),
+            Value::ScaledDecimal { scale, units } => {
+                Some(Self::from_ratio(*units, 10_i128.pow((*scale).into())))
+            }
             Value::Float(float) if float.get().abs() >= LARGE_FLOAT => Self::parse(&value.to_text()),
             Value::Float(float) => Self::from_small_float(float.get()),
             _ => None,

@@ -8,7 +8,7 @@ use std::num::NonZeroI64;
 use super::datum::Datum;
 use super::exact::Exact;
 use super::term::{Arithmetic, Term};
-use crate::language::value::{DECIMAL_LIMIT, Type, Value};
+use crate::language::value::{COMPUTED_LIMIT, DECIMAL_LIMIT, Type, Value};
 
 const MILLION: u64 = 1_000_000;
 
@@ -30,6 +30,9 @@ impl Fraction {
         match value {
             Value::Int(number) => Self::new(*number, 1),
             Value::Decimal(millionths) => Self::new((*millionths).try_into().ok()?, MILLION.cast_signed()),
+            Value::ScaledDecimal { scale, units } => {
+                Self::new((*units).try_into().ok()?, 10_i64.pow((*scale).into()))
+            }
             _ => None,
         }
     }
@@ -62,7 +65,7 @@ impl Fraction {
             return Some(Value::Int(self.numerator));
         }
         let millionths = self.to_units(MILLION);
-        (millionths.abs() < DECIMAL_LIMIT).then_some(Value::Decimal(millionths))
+        (millionths.abs() < COMPUTED_LIMIT).then_some(Value::Decimal(millionths))
     }
 
     #[inline]
@@ -177,7 +180,7 @@ mod tests {
                 term = Term::Exact { function, left: term.into(), right: Term::Literal(operand).into(), kind };
             }
 
-            let stored = expected.clone().and_then(|datum| datum.store(DECIMAL_LIMIT));
+            let stored = expected.clone().and_then(|datum| datum.store(COMPUTED_LIMIT));
             prop_assert_eq!(term.evaluate(&[]), stored.clone());
             if let (Ok(expected), false) = (expected, is_int) {
                 let row = [term.carry(&[]).unwrap()];

@@ -26,7 +26,7 @@ fn sample() -> (Vec<Column>, Vec<Value>) {
 /// Returns the result as text, after checking that it has the declared type.
 fn evaluate(text: &str) -> Result<String, Box<dyn std::error::Error>> {
     let (columns, row) = sample();
-    let (term, kind) = parse_term(text, &columns)?;
+    let (term, kind) = parse_term(text, &columns, &super::Context::default())?;
     let value = term.evaluate(&row)?;
     assert_eq!(value.cast(kind).as_ref(), Some(&*value), "{text}");
     Ok(if value.is_null() { "null".to_owned() } else { value.to_text().into_owned() })
@@ -163,7 +163,7 @@ fn a_column_name_in_quotes_is_not_compared_as_text() {
         [("1 = 1 and b", 1), ("'s' = 's'", 1), (r#"s != "i""#, 1), (r#"'i' != s and s != "x""#, 0)]
     {
         assert_results(&[(text, "true")]);
-        assert_eq!(find_warnings(text, &sample().0).len(), warnings, "{text}");
+        assert_eq!(find_warnings(text, &sample().0, &super::Context::default()).len(), warnings, "{text}");
     }
 }
 

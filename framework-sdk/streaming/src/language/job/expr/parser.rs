@@ -21,8 +21,10 @@
 //! expression must never change under the same rules. An SQL parser would read some differently: `a --1`, `"text"`,
 //! or a column `null`.
 
+mod column_type;
 mod operand;
 mod operators;
+mod zoning;
 
 use std::collections::BTreeSet;
 
@@ -32,9 +34,9 @@ use super::lexer::{Token, lex, quote_name};
 use super::term::{Arithmetic, Term};
 use super::typed::{TypedTerm, equate, order};
 use super::warnings::Difference;
-use super::{Expr, Operator};
-use crate::language::job::Rules;
-use crate::language::value::{Column, Type, Value};
+use super::{Context, Expr, Operator};
+use crate::language::job::{Correction, Rules};
+use crate::language::value::{Column, Type, Value, scaled_decimal};
 
 const MAX_TEXT_BYTES: usize = 4096;
 const MAX_DEPTH: usize = 32;
@@ -50,27 +52,22 @@ type ParseResult<T = TypedTerm> = Result<T, ParseError>;
 pub(crate) type Ratio = (usize, usize, usize);
 
 /// Parses a predicate over `columns`.
-pub(crate) fn parse_predicate(text: &str, columns: &[Column], rules: Rules) -> Result<Expr, ParseError> {
-    parse(text, columns, rules, |parser| parser.or(0).and_then(|parsed| parser.require_predicate(parsed)))
+pub(crate) fn parse_predicate(text: &str, columns: &[Column], context: &Context) -> Result<Expr, ParseError> {
+    parse(text, columns, context, |parser| parser.or(0).and_then(|parsed| parser.require_predicate(parsed)))
 }
 
 /// Parses a value expression over `columns` and returns it with its type.
-pub(crate) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), ParseError> {
-    parse_term_under(text, columns, Rules::default())
-}
-
-/// Like [`parse_term`], for an expression that is evaluated as `rules` prescribe.
-pub(crate) fn parse_term_under(
+pub(crate) fn parse_term(
     text: &str,
     columns: &[Column],
-    rules: Rules,
+    context: &Context,
 ) -> Result<(Term, Type), ParseError> {
-    parse(text, columns, rules, |parser| Ok(parser.or(0)?.into_column(parser.rules)))
+    parse(text, columns, context, |parser| parser.or(0).map(|parsed| parser.to_column(parsed)))
 }
 
 /// Parses an expression whose value is an array, as JSON or as text.
-pub(crate) fn parse_array(text: &str, columns: &[Column], rules: Rules) -> Result<Term, ParseError> {
-    parse(text, columns, rules, |parser| {
+pub(crate) fn parse_array(text: &str, columns: &[Column], context: &Context) -> Result<Term, ParseError> {
+    parse(text, columns, context, |parser| {
         let array = fit_argument(parser.or(0)?, "array", parser.rules);
         array
             .map(|array| array.term)
@@ -78,31 +75,8 @@ pub(crate) fn parse_array(text: &str, columns: &[Column], rules: Rules) -> Resul
     })
 }
 
-/// Like [`parse_term`], with quotients in place of some columns.
-pub(crate) fn parse_term_with_ratios(
-    text: &str,
-    columns: &[Column],
-    ratios: &[Ratio],
-) -> Result<(Term, Type), ParseError> {
-    parse(text, columns, Rules::default(), |parser| {
-        let mut parsed = parser.or(0)?;
-        parsed.term.visit_leaves(&mut |leaf| expand_ratio(leaf, ratios));
-        Ok(parsed.into_column(parser.rules))
-    })
-}
-
-/// Like [`parse_predicate`], with quotients in place of some columns.
-pub(crate) fn parse_predicate_with_ratios(
-    text: &str,
-    columns: &[Column],
-    ratios: &[Ratio],
-) -> Result<Expr, ParseError> {
-    let mut predicate = parse_predicate(text, columns, Rules::default())?;
-    predicate.visit_leaves(&mut |leaf| expand_ratio(leaf, ratios));
-    Ok(predicate)
-}
-
-fn expand_ratio(leaf: &mut Term, ratios: &[Ratio]) {
+/// Replaces a column by its quotient, if it stands for one.
+pub(crate) fn expand_ratio(leaf: &mut Term, ratios: &[Ratio]) {
     if let Some((_, numerator, denominator)) = ratios.iter().find(|ratio| *leaf == Term::Column(ratio.0)) {
         let [left, right] = [numerator, denominator].map(|column| Box::new(Term::Column(*column)));
         *leaf = Term::Exact { function: Arithmetic::Divide, left, right, kind: Type::Decimal };
@@ -110,18 +84,20 @@ fn expand_ratio(leaf: &mut Term, ratios: &[Ratio]) {
 }
 
 /// Returns the likely mistakes in a valid expression.
-pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
-    let warnings = parse(text, columns, Rules::default(), |parser| {
+pub(super) fn find_warnings(text: &str, columns: &[Column], context: &Context) -> Vec<String> {
+    let warnings = parse(text, columns, context, |parser| {
         let parsed = parser.or(0)?;
-        let asks_for_more_places = parsed.term.asks_for_more_places();
-        if asks_for_more_places && parsed.into_column(parser.rules).1 == Type::Decimal {
+        let requested_places = parsed.term.find_requested_places();
+        let (_, kind) = parser.to_column(parsed);
+        if kind.is_decimal() && requested_places > Some(kind.places().into()) {
             parser.differences.insert(Difference::Places);
         }
 
         let constant = "a comparison has no column, so its result is the same for every record";
         let constant = parser.has_constant_test.then(|| constant.to_owned());
         let mistakes = constant.into_iter().chain(parser.find_misquoted_column(parser.tokens));
-        let mistakes = mistakes.chain(find_ambiguous_index(parser.tokens));
+        let mistakes =
+            mistakes.chain(find_ambiguous_index(parser.tokens)).chain(find_json_path(parser.tokens));
         Ok(mistakes.chain(parser.differences.iter().map(|difference| difference.describe())).collect())
     });
     warnings.unwrap_or_default()
@@ -143,11 +119,26 @@ fn find_ambiguous_index(tokens: &[Token]) -> Option<String> {
     })
 }
 
+/// Returns a warning about `j ->> '$.a'`, which is a path in DuckDB, MySQL and SQLite.
+fn find_json_path(tokens: &[Token]) -> Option<String> {
+    tokens.windows(2).find_map(|window| {
+        let [arrow, Token::Text(key, _)] = window else { return None };
+        let is_path = (arrow.is("->") || arrow.is("->>")) && (key.starts_with("$.") || key.starts_with("$["));
+        is_path.then(|| {
+            format!(
+                "`{key}` is the name of one member, not a path, so the result is probably always null; write \
+                 `-> 'a' ->> 'b'` or `#>> '{{a,b}}'`"
+            )
+        })
+    })
+}
+
 /// Returns an error if a valid expression compares only literals, one of which was evidently meant as a column.
 pub(super) fn find_misquoted_test(text: &str, columns: &[Column]) -> Option<String> {
-    let hint =
-        parse(text, columns, Rules::default(), |parser| parser.or(0).map(|_| parser.misquoted_test.take()))
-            .ok()??;
+    let hint = parse(text, columns, &Context::default(), |parser| {
+        parser.or(0).map(|_| parser.misquoted_test.take())
+    })
+    .ok()??;
     Some(format!("only literals are compared; {hint}"))
 }
 
@@ -156,17 +147,18 @@ pub(super) fn find_misquoted_test(text: &str, columns: &[Column]) -> Option<Stri
 fn parse<T>(
     text: &str,
     columns: &[Column],
-    rules: Rules,
+    context: &Context,
     rule: impl Fn(&mut Parser<'_>) -> ParseResult<T>,
 ) -> ParseResult<T> {
-    let other = if rules == Rules::V2 { Rules::default() } else { Rules::V2 };
-    parse_under(text, columns, rules, &rule)
-        .or_else(|error| parse_under(text, columns, other, &rule).or(Err(error)))
+    let other = if context.rules.applies(Correction::ExactExpressions) { Rules::V2 } else { Rules::V3 };
+    parse_under(text, columns, context, context.rules, &rule)
+        .or_else(|error| parse_under(text, columns, context, other, &rule).or(Err(error)))
 }
 
 fn parse_under<T>(
     text: &str,
     columns: &[Column],
+    context: &Context,
     rules: Rules,
     rule: &dyn Fn(&mut Parser<'_>) -> ParseResult<T>,
 ) -> ParseResult<T> {
@@ -174,11 +166,12 @@ fn parse_under<T>(
         return Err(ParseError(format!("expression is longer than {MAX_TEXT_BYTES} bytes")));
     }
 
-    let tokens = lex(text)?;
+    let tokens = zoning::resolve_local_literals(lex(text)?, context.zone.as_ref());
     let mut parser = Parser {
         tokens: &tokens,
         position: 0,
         columns,
+        context,
         rules,
         operations: 0,
         last_column: None,
@@ -201,6 +194,8 @@ struct Parser<'a> {
     tokens: &'a [Token],
     position: usize,
     columns: &'a [Column],
+    context: &'a Context,
+    /// Those of the context, or the others that are being tried.
     rules: Rules,
     /// Number of operators parsed so far.
     operations: usize,
@@ -358,7 +353,8 @@ impl<'a> Parser<'a> {
         if !is_distinct && !self.is_ahead(0, &["true", "false"]) {
             return Err(ParseError(format!("expected `null` after `{before} is`")));
         }
-        let test = resolve("IS DISTINCT FROM", vec![left, self.concat(depth)?], self.rules)?;
+        let right = self.concat(depth)?;
+        let test = self.resolve_in_zone("IS DISTINCT FROM", vec![left, right])?;
         Ok(negate_if(negated == is_distinct, self.require_predicate(test)?))
     }
 
@@ -368,6 +364,7 @@ impl<'a> Parser<'a> {
             self.expect("(")?;
             let mut terms = vec![left];
             terms.extend(self.list(depth + 1, ")")?);
+            self.align(&mut terms)?;
             equate(&mut terms, self.rules)?;
             let value = terms.remove(0).term;
             return Ok(Expr::In { value, list: terms.into_iter().map(|typed| typed.term).collect() });
@@ -377,6 +374,7 @@ impl<'a> Parser<'a> {
             let low = self.concat(depth)?;
             self.expect("and")?;
             let mut terms = [left, low, self.concat(depth)?];
+            self.align(&mut terms)?;
             order(&mut terms, self.rules)?;
             let [value, low, high] = terms.map(|typed| typed.term);
             return Ok(Expr::Between { value, low, high });
@@ -438,6 +436,7 @@ impl<'a> Parser<'a> {
         }
 
         let mut terms = [left, self.concat(depth)?];
+        self.align(&mut terms)?;
         if matches!(operator, Operator::Equal | Operator::NotEqual) {
             equate(&mut terms, self.rules)?;
         } else {
@@ -485,11 +484,11 @@ impl<'a> Parser<'a> {
             (Token::Word(word), Type::Bool) => word.parse().ok().map(Value::Bool),
             (Token::Word(_) | Token::Name(_) | Token::Symbol(_), _) => None,
             (Token::Number(text), Type::Int) if is_equality => Some(kind.parse(text).ok_or_else(invalid)?),
-            (Token::Text(text, _), Type::Time) if self.rules > Rules::V2 => {
+            (Token::Text(text, _), Type::Time) if self.rules.applies(Correction::ExactExpressions) => {
                 let precise = Type::TimeMicros.parse(text);
                 kind.parse(text).filter(|time| precise.is_some_and(|precise| precise.compare(time).is_eq()))
             }
-            (Token::Number(text), Type::Int | Type::Decimal | Type::Float)
+            (Token::Number(text), Type::Int | Type::Decimal | Type::Float | scaled_decimal!())
             | (Token::Text(text, _), Type::Text | Type::Time | Type::TimeMicros) => kind.parse(text),
             (Token::Text(..), Type::Date | Type::Interval | Type::Json) => None,
             _ => return Err(invalid()),
@@ -544,7 +543,7 @@ mod tests {
 
     #[test]
     fn values_have_types() {
-        let parse = |text| parse_term(text, &columns()).map(|(_, kind)| kind);
+        let parse = |text| parse_term(text, &columns(), &Context::default()).map(|(_, kind)| kind);
         assert_eq!(parse("delay * 908 / 1000"), Ok(Type::Int));
         assert_eq!(parse("delay * 0.908"), Ok(Type::Decimal));
         assert_eq!(parse("(carrier)"), Ok(Type::Text));
@@ -594,7 +593,7 @@ mod tests {
         #[test]
         fn parsing_never_panics(text in "[a-z0-9 '\"()=<>!.é+*/%:#~^?|&@\\[\\]-]{0,60}") {
             let _ = Expr::parse(&text, &columns());
-            let _ = parse_term(&text, &columns());
+            let _ = parse_term(&text, &columns(), &Context::default());
         }
     }
 }

@@ -14,6 +14,7 @@ use super::datum::Datum;
 use super::functions::Builtin;
 use super::parser::ParseError;
 use super::term::Term;
+use super::zoned::ZoneStep;
 use super::{EvalError, OUT_OF_RANGE, Operator};
 use crate::language::job::pattern_budget;
 use crate::language::time::{self, TimeParser, Zone};
@@ -69,6 +70,7 @@ pub enum ScalarFunction {
     /// `extract`, with the type of its argument. It keeps the fraction of the seconds of a `time_us` or an interval.
     #[serde(rename = "date_part")]
     Extract(TimePart, Zone, #[serde(skip)] Type),
+    Zoned(ZoneStep, Zone),
     /// Serializes as its name, as the variants without fields do.
     #[serde(untagged)]
     Builtin(Builtin),
@@ -104,10 +106,15 @@ impl ScalarFunction {
         }
 
         match self {
+            Self::Zoned(step, zone) => {
+                let interval = second.as_ref().and_then(Datum::as_value);
+                let time = first.as_value().and_then(|time| step.apply(time, interval, zone));
+                time.map(Datum::from).ok_or(OUT_OF_RANGE)
+            }
             Self::Convert(conversion) => conversion.apply(&first),
             Self::TryConvert(conversion) => Ok(conversion.apply(&first).unwrap_or(Datum::NULL)),
-            Self::TryCast(to) if first.as_value().is_none() => {
-                Ok(try_cast_exact(first, *to).unwrap_or(Value::Null).into())
+            Self::TryCast(to) if matches!(first.as_value(), None | Some(Value::ScaledDecimal { .. })) => {
+                Ok(try_cast_exact(&first, *to).unwrap_or(Value::Null).into())
             }
             Self::Extract(part, zone, Type::TimeMicros | Type::Interval) => {
                 first.as_value().and_then(|value| part.extract_exactly(value, zone)).ok_or(OUT_OF_RANGE)
@@ -252,11 +259,11 @@ impl ScalarFunction {
 }
 
 /// Applies `try_cast` to a number that may be too large for a `decimal` column.
-fn try_cast_exact(number: Datum<'_>, to: Type) -> Option<Value> {
+fn try_cast_exact(number: &Datum<'_>, to: Type) -> Option<Value> {
     if to == Type::Int {
         return number.to_exact()?.to_whole().map(Value::Int);
     }
-    number.store(DECIMAL_LIMIT).ok()?.cast(to)
+    Datum::Exact(number.to_exact()?, Type::Decimal).store(DECIMAL_LIMIT).ok()?.cast(to)
 }
 
 fn as_int(argument: Option<&Value>) -> Option<i64> {

@@ -4,6 +4,7 @@
 use super::calendar::{self, HOUR_US, MINUTE_US, SECOND_US, TimePart};
 use super::exact::{Exact, Rounding};
 use super::parser::ParseError;
+use crate::language::time::fields::DateField;
 use crate::language::time::{Zone, civil_of_days, days_of_civil};
 use crate::language::value::Value;
 
@@ -215,13 +216,34 @@ impl TimeTemplate {
         }
     }
 
-    /// Writes a date, a time in UTC, or an interval. Returns `None` if it is out of range.
-    pub(super) fn write(&self, value: &Value) -> Option<String> {
-        let (ms, in_day) = match value {
-            Value::Interval(interval) => (0, interval.micros),
+    /// Returns what each piece stands for.
+    pub(super) fn list_fields(&self) -> Vec<DateField> {
+        let classify = |piece: &Piece| match piece {
+            Piece::Character(':') => DateField::Colon,
+            Piece::Character(_) => DateField::Other,
+            Piece::Pattern(pattern) => match pattern.field {
+                Field::Part(TimePart::Year) | Field::ShortYear => DateField::Year,
+                Field::Part(TimePart::Month) | Field::MonthName => DateField::Month,
+                Field::Part(TimePart::Day | TimePart::DayOfYear) => DateField::Day,
+                Field::Part(TimePart::Hour) | Field::Hour12 => DateField::Hour,
+                Field::Part(TimePart::Minute) => DateField::Minute,
+                Field::Part(TimePart::Second) => DateField::Second,
+                Field::Fraction => DateField::Fraction,
+                _ => DateField::Other,
+            },
+        };
+        self.0.iter().map(classify).collect()
+    }
+
+    /// Writes a date, a time in `zone`, or an interval. Returns `None` if it is out of range.
+    pub(super) fn write(&self, value: &Value, zone: &Zone) -> Option<String> {
+        let (instant_ms, ms, in_day) = match value {
+            Value::Interval(interval) => (0, 0, interval.micros),
             time => {
-                let micros = time.epoch_micros()?;
-                (i64::try_from(micros.div_euclid(1000)).ok()?, calendar::split_day(micros)?.1)
+                let instant = calendar::to_instant(time, zone)?;
+                let local = calendar::to_local(instant, zone)?;
+                let to_ms = |micros: i128| i64::try_from(micros.div_euclid(1000)).ok();
+                (to_ms(instant)?, to_ms(local)?, calendar::split_day(local)?.1)
             }
         };
         let utc = Zone::utc();
@@ -235,7 +257,7 @@ impl TimeTemplate {
         for piece in &self.0 {
             match piece {
                 Piece::Character(character) => out.push(*character),
-                Piece::Pattern(pattern) => out.push_str(&pattern.write(&part, in_day)?),
+                Piece::Pattern(pattern) => out.push_str(&pattern.write(&part, in_day, zone, instant_ms)?),
             }
         }
         Some(out)
@@ -282,7 +304,21 @@ fn is_offset(piece: Option<&Piece>) -> bool {
 }
 
 impl Pattern {
-    fn write(&self, part: &dyn Fn(TimePart) -> Option<i64>, in_day: i64) -> Option<String> {
+    fn write_offset(&self, minutes: i64) -> String {
+        let hours = format!("{}{:02}", if minutes < 0 { '-' } else { '+' }, minutes.abs() / 60);
+        match minutes.abs() % 60 {
+            rest if rest > 0 && self.name == "OF" => format!("{hours}:{rest:02}"),
+            _ => hours,
+        }
+    }
+
+    fn write(
+        &self,
+        part: &dyn Fn(TimePart) -> Option<i64>,
+        in_day: i64,
+        zone: &Zone,
+        instant_ms: i64,
+    ) -> Option<String> {
         let word = |word: &str| {
             let word = self.case.apply(&word[..word.len().min(self.width)]);
             Some(format!("{word:width$}", width = if self.is_compact { 0 } else { self.width }))
@@ -294,9 +330,10 @@ impl Pattern {
             Field::MonthName => return name(MONTHS, part(TimePart::Month)? - 1),
             Field::DayName => return name(WEEKDAYS, part(TimePart::DayOfWeek)?),
             Field::Meridiem => return word(if in_day < 12 * HOUR_US { "am" } else { "pm" }),
-            Field::ZoneName => return word("utc"),
-            Field::OffsetHours => return Some("+00".to_owned()),
-            Field::OffsetMinutes | Field::Unsupported => 0,
+            Field::ZoneName => return Some(self.case.apply(&zone.abbreviation_at(instant_ms))),
+            Field::OffsetHours => return Some(self.write_offset(zone.offset_ms(instant_ms) / 60_000)),
+            Field::OffsetMinutes => zone.offset_ms(instant_ms).abs() / 60_000 % 60,
+            Field::Unsupported => 0,
             Field::Part(TimePart::DayOfWeek) => part(TimePart::DayOfWeek)? + 1,
             Field::Part(field) => part(field)?,
             Field::ShortYear => part(TimePart::Year)? % 10_i64.pow(digits),

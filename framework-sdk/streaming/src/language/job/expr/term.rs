@@ -17,7 +17,7 @@ use super::exact::{Exact, Rounding};
 use super::fraction::Fraction;
 use super::scalar_functions::ScalarFunction;
 use super::{EvalError, Expr, OUT_OF_RANGE, Operator, json};
-use crate::language::value::{self, DECIMAL_LIMIT, Type, Value};
+use crate::language::value::{self, COMPUTED_LIMIT, DECIMAL_LIMIT, Type, Value};
 
 /// Exclusive bound on the magnitude of a decimal over aggregates, in millionths.
 const TOTAL_LIMIT: i128 = 10_i128.pow(38);
@@ -108,7 +108,7 @@ impl Term {
 
     #[inline(never)]
     fn evaluate_generally<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
-        self.compute(row)?.store(DECIMAL_LIMIT)
+        self.compute(row)?.store(COMPUTED_LIMIT)
     }
 
     /// Like [`Self::evaluate`], for an expression over aggregates, whose decimals may be as large as a sum.
@@ -148,6 +148,23 @@ impl Term {
                 _ => Value::Text(number.encode()),
             },
         })
+    }
+
+    /// Returns whether a decimal differs from 0 before it is rounded to its column.
+    pub(crate) fn is_nonzero(&self, row: &[Value]) -> bool {
+        let number = match self {
+            // These round at once.
+            Self::Compute { function, left, right } => left
+                .compute(row)
+                .and_then(|left| function.apply_exactly(&left, &right.compute(row)?, Type::Decimal)),
+            Self::Call { function, arguments }
+                if matches!(**function, ScalarFunction::Cast { .. } | ScalarFunction::TryCast(_)) =>
+            {
+                arguments[0].compute(row)
+            }
+            _ => self.compute(row),
+        };
+        number.is_ok_and(|number| number.is_nonzero())
     }
 
     /// Returns a cast of this term under the current rules.
@@ -203,13 +220,21 @@ impl Term {
     }
 }
 
-/// Returns the elements of a `json` value that is an array, each converted to a column's value.
+/// Returns the elements of a `json` value that is an array, each converted to a column's value. Calls `on_zeroed` for
+/// a number that this rounds to 0.
 pub(crate) fn convert_elements(
     array: &str,
-    conversion: Conversion,
+    conversion: &Conversion,
+    on_zeroed: impl Fn(),
 ) -> Result<impl Iterator<Item = Result<Value, EvalError>>, EvalError> {
     let elements = json::elements(array).ok_or(EvalError::Invalid("a JSON value is not an array"))?;
-    Ok(elements.map(move |element| Ok(conversion.apply_to_json(element)?.store(DECIMAL_LIMIT)?.into_owned())))
+    Ok(elements.map(move |element| {
+        let value = conversion.apply_to_json(element)?.store(COMPUTED_LIMIT)?.into_owned();
+        if value.is_decimal_zero() && conversion.apply_to_json(element)?.is_nonzero() {
+            on_zeroed();
+        }
+        Ok(value)
+    }))
 }
 
 impl Arithmetic {

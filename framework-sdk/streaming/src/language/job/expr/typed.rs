@@ -8,8 +8,8 @@ use super::parser::ParseError;
 use super::scalar_functions::ScalarFunction;
 use super::term::{Arithmetic, LongNumber, Term};
 use super::{Expr, Operator};
-use crate::language::job::Rules;
 use crate::language::job::parse::units::parse_signed_duration_ms;
+use crate::language::job::{Correction, Rules};
 use crate::language::time::{self, Zone};
 use crate::language::value::{Interval, JSON_HAS_NO_ORDER, Type, Value};
 
@@ -37,7 +37,7 @@ impl TypedTerm {
     pub(super) fn number(text: &str, rules: Rules) -> Result<Self, ParseError> {
         let kinds: &[Type] = match (text.contains(['e', 'E']), text.contains('.')) {
             (true, _) => &[Type::Float],
-            (false, true) if rules == Rules::V2 => &[Type::Decimal, Type::Float],
+            (false, true) if !rules.applies(Correction::ExactExpressions) => &[Type::Decimal, Type::Float],
             (false, true) => &[Type::Decimal],
             (false, false) => &[Type::Int],
         };
@@ -60,7 +60,7 @@ impl TypedTerm {
         let time =
             time.ok_or_else(|| ParseError(format!("`{text}` is not a time such as '2024-03-01T10:00:00Z'")))?;
         Ok(match time.micros() {
-            Some(micros) if micros % 1000 != 0 && rules > Rules::V2 => {
+            Some(micros) if micros % 1000 != 0 && rules.applies(Correction::ExactExpressions) => {
                 Self::literal(Value::TimeMicros(micros), Type::TimeMicros)
             }
             _ => Self::literal(Value::Time(time.ms), Type::Time),
@@ -135,7 +135,7 @@ impl TypedTerm {
         let Some(text) = self.as_text_literal() else { return Ok(()) };
         *self = match kind {
             Type::Time => Self::time(text, rules)?,
-            Type::TimeMicros => Self::time(text, Rules::V3)?,
+            Type::TimeMicros => Self::time(text, Rules::default())?,
             Type::Date => Self::date(text, rules)?,
             Type::Interval => Self::interval(text)?,
             Type::Json => match Value::parse_json(text) {
@@ -172,7 +172,7 @@ impl TypedTerm {
             && let Some(text) = self.as_text_literal().filter(|text| !text.contains(':'))
         {
             // This is SQL's date literal, which the releases read as a time.
-            if rules == Rules::V2 {
+            if !rules.applies(Correction::ExactExpressions) {
                 return Self::time(text, rules);
             }
             self = Self::date(text, rules)?;
@@ -192,7 +192,9 @@ impl TypedTerm {
 
     /// Applies `try_cast`. As in the releases, it gives null for a number that an `int` or a `decimal` cannot hold.
     pub(super) fn try_cast(self, target: CastTarget, rules: Rules) -> Self {
-        let rules = if matches!(target.kind, Type::Int | Type::Decimal) { Rules::V2 } else { rules };
+        let has_scale = target.find_finer_type().is_some() && rules.applies(Correction::DeclaredScale);
+        let rules =
+            if matches!(target.kind, Type::Int | Type::Decimal) && !has_scale { Rules::V2 } else { rules };
         let (function, to) = match target.to_released(self.kind, rules) {
             Some(to) => (ScalarFunction::TryCast(to), to),
             None => {

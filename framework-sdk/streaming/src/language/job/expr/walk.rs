@@ -7,6 +7,15 @@ use super::scalar_functions::ScalarFunction;
 use super::term::{Arithmetic, Term};
 use crate::language::value::{DECIMAL_DIGITS, Type, Value};
 
+/// How the places of a quotient are counted.
+#[derive(Clone, Copy)]
+pub(crate) enum Quotients {
+    /// No quotient has a bound. The form of stored sums depends on this count.
+    Endless,
+    /// A division by a power of ten moves the point.
+    ShiftByTens,
+}
+
 impl Expr {
     /// Calls `visit` with each term that has no operands. A test of a column that `visit` changes becomes a test of
     /// the new term.
@@ -109,25 +118,72 @@ impl Term {
         }
     }
 
-    /// Returns whether its last step rounds or casts to more places than a `decimal` column has.
-    pub(super) fn asks_for_more_places(&self) -> bool {
-        let Self::Call { function, arguments } = self else { return false };
+    /// Returns the places to which its last step rounds or casts.
+    pub(super) fn find_requested_places(&self) -> Option<i64> {
+        let Self::Call { function, arguments } = self else { return None };
         match (&**function, arguments.as_slice()) {
-            (ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast), _) => {
-                matches!(cast.size, Some(CastSize::Digits(_, scale)) if scale > DECIMAL_DIGITS)
-            }
+            (ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast), _) => match cast.size {
+                Some(CastSize::Digits(_, scale)) => Some(scale.into()),
+                _ => None,
+            },
             (ScalarFunction::Builtin(builtin), [_, Self::Literal(Value::Int(places))]) => {
-                builtin.is_rounding() && *places > DECIMAL_DIGITS.into()
+                builtin.is_rounding().then_some(*places)
             }
-            _ => false,
+            _ => None,
         }
+    }
+
+    /// Returns whether its last step needs more places than a plain `decimal` has. A division by a million leaves that
+    /// type none of the dividend's places.
+    pub(super) fn asks_for_more_places(&self) -> bool {
+        self.find_requested_places() > Some(DECIMAL_DIGITS.into())
+            || self.find_shift() >= Some(DECIMAL_DIGITS.unsigned_abs())
+    }
+
+    /// Returns `n` if this is a division by the literal `10^n`.
+    fn find_shift(&self) -> Option<u32> {
+        let Self::Exact { function: Arithmetic::Divide, right, kind: Type::Decimal, .. } = self else {
+            return None;
+        };
+        let Self::Literal(divisor) = &**right else { return None };
+
+        let millionths = divisor.millionths()?;
+        let digits = millionths.checked_ilog10().filter(|digits| 10_i128.pow(*digits) == millionths)?;
+        digits.checked_sub(DECIMAL_DIGITS.unsigned_abs())
+    }
+
+    /// Returns whether `test` holds for this decimal, or for one from which it gets its digits.
+    pub(super) fn has_decimal_operand(&self, test: &dyn Fn(&Self) -> bool) -> bool {
+        let holds = |operand: &Self| operand.has_decimal_operand(test);
+        test(self)
+            || match self {
+                Self::Exact { left, right, kind: Type::Decimal, .. } => holds(left) || holds(right),
+                Self::Case { branches, otherwise, .. } => {
+                    holds(otherwise) || branches.iter().any(|(_, then)| holds(then))
+                }
+                Self::Call { function, arguments } => match &**function {
+                    ScalarFunction::Convert(cast)
+                        if cast.from != Type::Decimal || cast.to != Type::Decimal =>
+                    {
+                        false
+                    }
+                    _ => arguments.iter().any(holds),
+                },
+                _ => false,
+            }
     }
 
     /// Returns the most places that a number can have after its point, or `None` if there is no bound. `of_column`
     /// returns the same for a column.
-    pub(crate) fn count_places(&self, of_column: &dyn Fn(usize) -> Option<u32>) -> Option<u32> {
+    pub(crate) fn count_places(
+        &self,
+        of_column: &dyn Fn(usize) -> Option<u32>,
+        quotients: Quotients,
+    ) -> Option<u32> {
         let most = |terms: &mut dyn Iterator<Item = &Self>| {
-            terms.map(|term| term.count_places(of_column)).try_fold(0, |most, places| Some(places?.max(most)))
+            terms
+                .map(|term| term.count_places(of_column, quotients))
+                .try_fold(0, |most, places| Some(places?.max(most)))
         };
         let stored = DECIMAL_DIGITS.unsigned_abs();
 
@@ -142,10 +198,15 @@ impl Term {
             | Self::BatchTime(_)
             | Self::Exact { kind: Type::Int, .. } => Some(0),
             Self::Compute { .. } => Some(stored),
-            Self::Exact { function: Arithmetic::Divide, .. } => None,
-            Self::Exact { function: Arithmetic::Multiply, left, right, .. } => {
-                left.count_places(of_column)?.checked_add(right.count_places(of_column)?)
-            }
+            Self::Exact { function: Arithmetic::Divide, left, .. } => match quotients {
+                Quotients::Endless => None,
+                Quotients::ShiftByTens => {
+                    left.count_places(of_column, quotients)?.checked_add(self.find_shift()?)
+                }
+            },
+            Self::Exact { function: Arithmetic::Multiply, left, right, .. } => left
+                .count_places(of_column, quotients)?
+                .checked_add(right.count_places(of_column, quotients)?),
             Self::Exact { left, right, .. } => most(&mut [&**left, &**right].into_iter()),
             Self::Case { branches, otherwise, .. } => {
                 most(&mut branches.iter().map(|(_, then)| then).chain([&**otherwise]))
@@ -175,10 +236,11 @@ impl Term {
     }
 
     /// Returns whether this `int` comes from `extract`, and so is a `numeric` in PostgreSQL, whose division is exact.
-    pub(super) fn is_extracted(&self) -> bool {
+    pub(super) fn is_extracted(&self, of_column: &dyn Fn(usize) -> bool) -> bool {
         match self {
+            Self::Column(index) => of_column(*index),
             Self::Call { function, .. } => matches!(**function, ScalarFunction::Extract(..)),
-            Self::Exact { left, right, .. } => left.is_extracted() || right.is_extracted(),
+            Self::Exact { left, right, .. } => left.is_extracted(of_column) || right.is_extracted(of_column),
             _ => false,
         }
     }

@@ -4,8 +4,8 @@ use toml::{Table, Value};
 
 use super::cast::CastTarget;
 use super::parser::{find_misquoted_test, find_warnings};
-use super::quote_name;
-use crate::language::job::{Job, Operator, Term};
+use super::{Context, quote_name};
+use crate::language::job::{Correction, Job, Operator, Rules, Term};
 use crate::language::value::{Column, Type};
 
 /// A result that stays as the releases defined it, although a database gives another.
@@ -49,8 +49,8 @@ impl Difference {
                  `text` to keep all"
             }
             Self::Places => {
-                "a `decimal` column has six places, unlike in PostgreSQL; cast the result to `double precision` for \
-                 more, or ask for six"
+                "a decimal column has at most 18 places, unlike in PostgreSQL; cast the result to `double precision` \
+                 for more, or ask for 18"
             }
         };
         text.to_owned()
@@ -63,6 +63,7 @@ impl Job {
     pub fn expression_warnings(&self) -> Vec<String> {
         [
             self.check_expressions(find_warnings),
+            Vec::from_iter(self.usage.pattern_mistake.clone()),
             self.check_projections(),
             self.check_order_of_elements(),
             self.group_warnings(),
@@ -89,10 +90,13 @@ impl Job {
         warnings
     }
 
-    /// Returns a mistake that keeps a new job from running. It is no validation error, because a job that release
-    /// 0.1.0 has begun with it must still resume.
+    /// Returns a mistake that keeps a new job from running. It is no validation error, because a job that an earlier
+    /// release has begun with it must still resume.
     pub(crate) fn expression_error(&self) -> Option<String> {
-        self.check_expressions(|text, columns| Vec::from_iter(find_misquoted_test(text, columns))).pop()
+        if self.rules.applies(Correction::DatePatterns) && self.usage.pattern_mistake.is_some() {
+            return self.usage.pattern_mistake.clone();
+        }
+        self.check_expressions(|text, columns, _| Vec::from_iter(find_misquoted_test(text, columns))).pop()
     }
 
     /// Returns a warning if the job orders the elements of an array that are text only by default.
@@ -157,31 +161,37 @@ impl Job {
         elements
     }
 
-    fn check_expressions(&self, find: fn(&str, &[Column]) -> Vec<String>) -> Vec<String> {
+    fn check_expressions(&self, find: fn(&str, &[Column], &Context) -> Vec<String>) -> Vec<String> {
         let file: Table = toml::from_str(self.as_toml()).unwrap_or_default();
         let mut warnings = Vec::new();
-        let mut check = |section: Option<&Value>, path: &str, key: &str, columns: &[Column]| {
-            if let Some(text) = section.and_then(|section| section.get(key)?.as_str()) {
-                warnings.extend(find(text, columns).iter().map(|warning| format!("{path}.{key}: {warning}")));
-            }
-        };
+        let mut check =
+            |section: Option<&Value>, path: &str, key: &str, columns: &[Column], context: &Context| {
+                if let Some(text) = section.and_then(|section| section.get(key)?.as_str()) {
+                    warnings.extend(
+                        find(text, columns, context).iter().map(|warning| format!("{path}.{key}: {warning}")),
+                    );
+                }
+            };
 
         let mut columns = self.source.columns.clone();
+        let mut context = Context::new(self.rules.max(Rules::V3), self.zone.clone());
         for (index, operator) in self.operators.iter().enumerate() {
             let section = file.get("operators").and_then(|operators| operators.get(index));
             for key in ["filter", "map"] {
-                check(section, &format!("operators[{index}]"), key, &columns);
+                check(section, &format!("operators[{index}]"), key, &columns, &context);
             }
+            context.pass_operator(operator, &columns);
             operator.apply_schema(&mut columns);
         }
 
         if let Some(aggregate) = &self.aggregate {
+            context.pass_aggregate(aggregate);
             let columns = aggregate.group_columns(columns);
             for key in ["having", "filter"] {
-                check(file.get("aggregate"), "aggregate", key, &columns);
+                check(file.get("aggregate"), "aggregate", key, &columns, &context);
             }
             for (index, (_, text)) in aggregate.selection.expressions.select.iter().enumerate() {
-                let found = find(text, &columns);
+                let found = find(text, &columns, &context);
                 warnings.extend(found.iter().map(|warning| format!("aggregate.select[{index}]: {warning}")));
             }
         }

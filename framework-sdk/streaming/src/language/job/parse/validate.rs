@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use toml::Table;
 
+use super::read_zone;
 use super::section::Section;
 use crate::language::job::error::JobError;
 use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::parser;
-use crate::language::job::expr::{self, Expr};
+use crate::language::job::expr::{self, Context};
 use crate::language::job::spec::call::{self, Call};
 use crate::language::job::spec::checkpoint::Checkpoint;
 use crate::language::job::spec::join::{self, LookupTable};
@@ -19,12 +20,17 @@ use crate::language::job::spec::sink::read_sink;
 use crate::language::job::spec::source::{Input, read_source};
 use crate::language::job::spec::split::Split;
 use crate::language::job::spec::*;
-use crate::language::job::{FunctionRegistry, JobArtifact, Revisions, Rules, STREAM_JOIN_HINT, Unnest};
+use crate::language::job::{
+    Correction, FunctionRegistry, JobArtifact, Notation, Revisions, Rules, STREAM_JOIN_HINT, Unnest,
+};
+use crate::language::time::Zone;
+use crate::language::value::decimal::{MAX_PRECISION, MAX_SCALE};
 use crate::language::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
 pub(crate) const MAX_COLUMNS: usize = 256;
-const MAX_OPERATORS: usize = 32;
+/// SQL needs one for each computed column.
+pub(crate) const MAX_OPERATORS: usize = MAX_COLUMNS + 32;
 pub(crate) const MAX_TABLES: usize = 16;
 /// Chosen so that the slots and state references of the largest job fit in the register.
 const MAX_SLOTS: u64 = 32;
@@ -82,7 +88,13 @@ pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Option<Job> {
             (operator, reread) => *operator = reread,
         }
     }
-    Some(Job { deduplicate: reread.deduplicate, aggregate: reread.aggregate, order: reread.order, ..changed })
+    Some(Job {
+        deduplicate: reread.deduplicate,
+        aggregate: reread.aggregate,
+        order: reread.order,
+        zone: reread.zone,
+        ..changed
+    })
 }
 
 fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
@@ -104,9 +116,21 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
 
     let mut source = root.section("source", read_source);
     let mut columns = source.columns.clone();
-    let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
+    let mut tables = root.named_sections("tables", MAX_TABLES, join::read_table);
+
+    let declared_zone = read_zone(&mut root);
+    let implied_zone = rules.applies(Correction::JobZone).then(|| infer_zone(&root, &source.notation));
+    let zone = declared_zone.clone().or(implied_zone);
+    let mut context = Context::new(rules, zone.clone());
+    for notation in tables.iter_mut().map(|table| &mut table.notation).chain([&mut source.notation]) {
+        notation.set_default_zone(declared_zone.as_ref());
+        let usage = context.usage.get_mut();
+        usage.pattern_mistake = notation.find_pattern_mistake().or(usage.pattern_mistake.take());
+    }
+
     let operators = root.sections("operators", MAX_OPERATORS, |section| {
-        let operator = read_operator(section, &columns, &tables, rules)?;
+        let operator = read_operator(section, &columns, &tables, &context)?;
+        context.pass_operator(&operator, &columns);
         operator.apply_schema(&mut columns);
         Some(operator)
     });
@@ -114,7 +138,13 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let deduplicate = root
         .has("deduplicate")
         .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
-    let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
+    let aggregate = aggregate::read_aggregate(
+        &mut root,
+        &columns,
+        source.event_time.is_some(),
+        declared_zone.as_ref(),
+        &mut context,
+    );
     source.notation.window_zone = aggregate.as_ref().and_then(|aggregate| aggregate.zone.clone());
 
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
@@ -173,9 +203,18 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         wal_client: Default::default(),
         rules,
         adopts_rules,
+        zone,
+        declares_zone: declared_zone.is_some(),
+        usage: context.usage.into_inner(),
         revisions: Revisions::default(),
         text: text.to_owned(),
     }
+}
+
+/// Returns the zone of a job that declares none: that of its windows, or else the one that its source is written in.
+fn infer_zone(root: &Section<'_>, source: &Notation) -> Zone {
+    let of_windows = root.peek("window").and_then(|window| Zone::from_name(window.get("zone")?.as_str()?));
+    of_windows.or_else(|| source.find_common_zone()).unwrap_or_else(Zone::utc)
 }
 
 /// Job names are also used in task IDs, file names and register scopes.
@@ -214,7 +253,9 @@ pub(crate) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<T
     let text = section.optional_text(key)?;
     let kind = Type::from_name(&text);
     if kind.is_none() {
-        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::ALL_NAMES.join(", ")));
+        let names = Type::ALL_NAMES.join(", ");
+        let sized = format!("decimal(p,s) with p up to {MAX_PRECISION} and s up to {MAX_SCALE}");
+        section.report(key, format!("unknown type `{text}`, expected one of {names}, or {sized}"));
     }
     kind
 }
@@ -223,14 +264,14 @@ fn read_operator(
     section: &mut Section<'_>,
     columns: &[Column],
     tables: &[LookupTable],
-    rules: Rules,
+    context: &Context,
 ) -> Option<Operator> {
     let forms = ["filter", "map", "split", "unnest", "call", "project", "join"];
     let forms: Vec<&str> = forms.into_iter().filter(|key| section.has(key)).collect();
     match forms.as_slice() {
         ["filter"] => {
             let text = section.text("filter");
-            match Expr::parse_under(&text, columns, rules) {
+            match parser::parse_predicate(&text, columns, context) {
                 Ok(expr) => return Some(Operator::Filter(expr)),
                 Err(_) if text.is_empty() => {}
                 Err(error) => section.report("filter", error.to_string()),
@@ -239,21 +280,21 @@ fn read_operator(
         ["map"] => {
             let text = section.text("map");
             let name = section.text("as");
-            match parser::parse_term_under(&text, columns, rules) {
+            match parser::parse_term(&text, columns, context) {
                 Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
                 Err(_) if text.is_empty() => {}
                 Err(error) => section.report("map", error.to_string()),
             }
         }
         ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
-        ["unnest"] => return Unnest::read(section, columns, rules).map(Box::new).map(Operator::Unnest),
-        ["call"] => return Some(Operator::Call(Call::read(section))),
+        ["unnest"] => return Unnest::read(section, columns, context).map(Box::new).map(Operator::Unnest),
+        ["call"] => return Some(Operator::Call(Call::read(section, context))),
         ["join"] => {
             return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
         }
         ["project"] => {
             let projections =
-                section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns, rules));
+                section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns, context));
             if projections.is_empty() {
                 section.report("project", "must list at least one column");
             }
@@ -279,7 +320,7 @@ fn read_operator(
     None
 }
 
-fn read_projection(section: &mut Section<'_>, columns: &[Column], rules: Rules) -> Projection {
+fn read_projection(section: &mut Section<'_>, columns: &[Column], context: &Context) -> Projection {
     let input = section.text("column");
     let name = section.optional_text("as").unwrap_or_else(|| input.clone());
     let cast = section.optional_text("cast").map(|name| CastTarget::parse(&name));
@@ -293,13 +334,17 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column], rules: Rules) 
     }
 
     let from = found.map_or(Type::Text, |column| column.kind);
-    let target =
-        cast.unwrap_or(Ok(from.into())).and_then(|target| match target.to_released(Some(from), rules) {
+    let target = cast.unwrap_or(Ok(from.into())).and_then(|target| {
+        match target.to_released(Some(from), context.rules) {
             Some(released) => Ok(released.into()),
             None => target.check_source(from).map(|()| target),
-        });
+        }
+    });
     let target = target.map_err(|message| section.report("cast", message)).unwrap_or(from.into());
-    Projection { input, output: Column { name, kind: target.kind }, size: target.size }
+
+    let kind = context.choose_cast_type(from, target);
+    let zone = found.and_then(|input| context.find_cast_zone(input, kind));
+    Projection { input, output: Column { name, kind }, size: target.size, zone }
 }
 
 fn read_batch(section: &mut Section<'_>) -> Batch {

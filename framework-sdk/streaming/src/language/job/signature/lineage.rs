@@ -7,6 +7,7 @@ use std::fmt::Display;
 
 use super::{Fact, to_json};
 use crate::language::job::{Input, Job, MessageFormat, Operator, Projection, Taken, Term, topology};
+use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 /// Precedes the index of a column in the JSON of a term. In a JSON string, its quotes would be escaped.
@@ -81,7 +82,10 @@ impl Lineage {
                     &format!("position {}", element.digest),
                     format!("the position in {}", array.text),
                 );
-                let mut columns = vec![(unnest.output.name.clone(), convert(&element, &unnest.output.kind))];
+                let mut columns = vec![(
+                    unnest.output.name.clone(),
+                    convert(&in_zone(element, unnest.zone.as_ref()), &unnest.output.kind),
+                )];
                 columns.extend(unnest.position.clone().map(|name| (name, position)));
                 columns
             }
@@ -117,8 +121,8 @@ impl Lineage {
         fact
     }
 
-    fn project(&self, Projection { input, output, size }: &Projection) -> Fact {
-        let fact = self.column(input);
+    fn project(&self, Projection { input, output, size, zone }: &Projection) -> Fact {
+        let fact = in_zone(self.column(input), zone.as_ref());
         let keeps_type =
             self.columns.iter().any(|(column, _)| column.name == *input && column.kind == output.kind);
         match size {
@@ -154,6 +158,11 @@ impl Lineage {
         let from = if inputs.is_empty() { String::new() } else { format!(" from {}", inputs.join(" and ")) };
         Fact::new(&identity, format!("`{text}`{from}"))
     }
+}
+
+fn in_zone(input: Fact, zone: Option<&Zone>) -> Fact {
+    let Some(zone) = zone.map(Zone::name) else { return input };
+    Fact::new(&format!("zone {} {zone}", input.digest), format!("{} in {zone}", input.text))
 }
 
 fn convert(input: &Fact, target: &dyn Display) -> Fact {

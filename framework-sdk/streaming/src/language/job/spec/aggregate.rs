@@ -149,6 +149,10 @@ impl AggregateFunction {
             Self::Min | Self::Max | Self::First | Self::Last => return Ok(input),
             Self::PercentileDisc | Self::Mode | Self::MinBy | Self::MaxBy => return Ok(input),
             Self::Avg | Self::AvgDistinct if input == Type::Int => return Ok(Type::Decimal),
+            // Like that of integers, the average has six more places than its input.
+            Self::Avg | Self::AvgDistinct if input.declared_scale().is_some() => {
+                return Ok(Type::with_scale(input.places() + Type::Decimal.places()));
+            }
             Self::Sum | Self::SumDistinct | Self::Avg | Self::AvgDistinct => {
                 if input.is_number() || input == Type::Interval {
                     return Ok(input);
@@ -210,6 +214,8 @@ pub(crate) fn read_aggregate(
     root: &mut Section<'_>,
     columns: &[Column],
     has_event_time: bool,
+    declared_zone: Option<&Zone>,
+    context: &mut expr::Context,
 ) -> Option<Aggregate> {
     let has_window = root.has("window");
     match (has_window, root.has("aggregate")) {
@@ -221,7 +227,7 @@ pub(crate) fn read_aggregate(
         root.report("source.event_time", "missing: windows need an event-time column");
     }
 
-    let window = has_window.then(|| root.section("window", read_window));
+    let window = has_window.then(|| root.section("window", |s| read_window(s, declared_zone)));
     let aggregate = root.section("aggregate", |s| {
         let expire_after_ms = s.duration("expire_after", MIN_WINDOW, MAX_WINDOW).map(millis);
         if has_window && expire_after_ms.is_some() {
@@ -246,7 +252,8 @@ pub(crate) fn read_aggregate(
         for name in output.iter().map(|column| &column.name).filter(|name| !names.insert(*name)) {
             s.report("values", format!("output column `{name}` is defined twice"));
         }
-        Aggregate { selection: Selection::read(s, &output, window), ..all }
+        context.pass_aggregate(&all);
+        Aggregate { selection: Selection::read(s, &output, window, context), ..all }
     });
 
     check_groups_per_record(root, &aggregate, columns);

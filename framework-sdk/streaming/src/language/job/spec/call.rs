@@ -4,6 +4,7 @@
 use tepui_proto::artifact::URI_PREFIX;
 
 use crate::language::job::error::{JobError, Problem};
+use crate::language::job::expr::Context;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type};
 use crate::language::job::{FunctionRegistry, Job, Operator};
@@ -18,12 +19,15 @@ pub struct Call {
 }
 
 impl Call {
-    pub(crate) fn read(section: &mut Section<'_>) -> Self {
+    pub(crate) fn read(section: &mut Section<'_>, context: &Context) -> Self {
         let function = section.text("call");
         let columns: Vec<Column> = section.section("columns", |s| {
             let names = s.unread_keys().into_iter();
             names
-                .map(|name| Column { kind: read_column_type(s, &name).unwrap_or(Type::Text), name })
+                .map(|name| Column {
+                    kind: context.use_scale(read_column_type(s, &name).unwrap_or(Type::Text)),
+                    name,
+                })
                 .collect()
         });
 

@@ -61,6 +61,7 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     let mut notation = Notation::read(section);
     let mut optional_columns = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
+        notation.peek_precision(s);
         let column = Column { name: s.text("name"), kind: read_column_type(s, "type").unwrap_or(Type::Text) };
         notation.read_column(s, &column);
         if s.boolean("optional", false) {

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 
 use super::aggregate::read_column;
 use super::{Job, Window};
-use crate::language::job::expr::parser::parse_term;
-use crate::language::job::expr::{Expr, quote_name};
+use crate::language::job::expr::parser::{parse_predicate, parse_term};
+use crate::language::job::expr::{Context, Expr, quote_name};
 use crate::language::job::parse::section::Section;
-use crate::language::job::{MAX_COLUMNS, Rules, Term};
+use crate::language::job::{Correction, MAX_COLUMNS, Term};
 use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
 const MAX_TOP: u64 = 10_000;
@@ -54,11 +54,16 @@ impl SelectionExpressions {
 
 impl Selection {
     /// Reads the selection. Its expressions refer to `columns`, those of a group.
-    pub(crate) fn read(section: &mut Section<'_>, columns: &[Column], window: Window) -> Self {
-        let (having_text, having) = read_predicate(section, "having", columns).unzip();
-        let (rank, top) = read_top(section, columns, window).unzip();
-        let filter = read_predicate(section, "filter", columns).map(|(text, _)| text);
-        let select = read_select(section, columns);
+    pub(crate) fn read(
+        section: &mut Section<'_>,
+        columns: &[Column],
+        window: Window,
+        context: &Context,
+    ) -> Self {
+        let (having_text, having) = read_predicate(section, "having", columns, context).unzip();
+        let (rank, top) = read_top(section, columns, window, context).unzip();
+        let filter = read_predicate(section, "filter", columns, context).map(|(text, _)| text);
+        let select = read_select(section, columns, context);
         Self { having, top, expressions: SelectionExpressions { having: having_text, rank, filter, select } }
     }
 
@@ -95,7 +100,8 @@ impl Selection {
 impl Job {
     /// Returns whether the job writes all its rows at the end of its input, and none before.
     pub(crate) fn writes_final_rows(&self) -> bool {
-        self.order.is_some() || (self.is_finite_without_windows() && self.rules >= Rules::V3)
+        self.order.is_some()
+            || (self.is_finite_without_windows() && self.rules.applies(Correction::FinalRows))
     }
 
     /// Returns the output columns that identify a row which a later one can replace, as in a running aggregate.
@@ -147,14 +153,25 @@ impl Job {
     }
 }
 
-fn read_predicate(section: &mut Section<'_>, key: &str, columns: &[Column]) -> Option<(String, Expr)> {
+fn read_predicate(
+    section: &mut Section<'_>,
+    key: &str,
+    columns: &[Column],
+    context: &Context,
+) -> Option<(String, Expr)> {
     let text = section.has(key).then(|| section.text(key))?;
-    let parsed = Expr::parse(&text, columns).map_err(|error| section.report(key, error.to_string()));
+    let parsed =
+        parse_predicate(&text, columns, context).map_err(|error| section.report(key, error.to_string()));
     Some((text, parsed.ok()?))
 }
 
 /// Returns the expression to rank by, and the setting.
-fn read_top(section: &mut Section<'_>, columns: &[Column], window: Window) -> Option<(String, Top)> {
+fn read_top(
+    section: &mut Section<'_>,
+    columns: &[Column],
+    window: Window,
+    context: &Context,
+) -> Option<(String, Top)> {
     if !section.has("top") {
         return None;
     }
@@ -176,7 +193,7 @@ fn read_top(section: &mut Section<'_>, columns: &[Column], window: Window) -> Op
         }
 
         let (term, kind) =
-            parse_term(&text, columns).map_err(|error| s.report("by", error.to_string())).ok()?;
+            parse_term(&text, columns, context).map_err(|error| s.report("by", error.to_string())).ok()?;
         if kind == Type::Json {
             s.report("by", JSON_HAS_NO_ORDER);
         }
@@ -187,9 +204,9 @@ fn read_top(section: &mut Section<'_>, columns: &[Column], window: Window) -> Op
     })
 }
 
-fn read_select(section: &mut Section<'_>, columns: &[Column]) -> Vec<(Column, String)> {
+fn read_select(section: &mut Section<'_>, columns: &[Column], context: &Context) -> Vec<(Column, String)> {
     let is_present = section.has("select");
-    let select = section.sections("select", MAX_COLUMNS, |s| read_output_column(s, columns));
+    let select = section.sections("select", MAX_COLUMNS, |s| read_output_column(s, columns, context));
     if is_present && select.is_empty() {
         section.report("select", "must list at least one column");
     }
@@ -203,7 +220,11 @@ fn read_select(section: &mut Section<'_>, columns: &[Column]) -> Vec<(Column, St
 }
 
 /// Reads `{ column = …, as = … }` or `{ map = …, as = … }`.
-fn read_output_column(section: &mut Section<'_>, columns: &[Column]) -> Option<(Column, String)> {
+fn read_output_column(
+    section: &mut Section<'_>,
+    columns: &[Column],
+    context: &Context,
+) -> Option<(Column, String)> {
     if section.has("map") == section.has("column") {
         section.report("", "expected either `column` or `map`");
     }
@@ -211,7 +232,8 @@ fn read_output_column(section: &mut Section<'_>, columns: &[Column]) -> Option<(
     if section.has("map") {
         let text = section.text("map");
         let name = section.text("as");
-        let parsed = parse_term(&text, columns).map_err(|error| section.report("map", error.to_string()));
+        let parsed =
+            parse_term(&text, columns, context).map_err(|error| section.report("map", error.to_string()));
         return Some((Column { name, kind: parsed.map_or(Type::Text, |(_, kind)| kind) }, text));
     }
 

@@ -244,6 +244,7 @@ fn read_columns(
     let present = section.has("columns");
     let mut names = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
+        notation.peek_precision(s);
         let name = s.text("name");
         let mut kind = read_column_type(s, "type");
         if !name.is_empty() && !names.insert(name.clone()) {

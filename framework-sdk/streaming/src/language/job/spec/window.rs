@@ -34,6 +34,17 @@ pub enum Window {
 }
 
 impl Window {
+    /// Returns whether the windows start whole days apart.
+    pub(crate) fn has_whole_days(self) -> bool {
+        match self {
+            Self::Tumbling { size_ms: every_ms, .. } | Self::Hopping { every_ms, .. } => {
+                every_ms % millis(DAY) == 0
+            }
+            Self::Calendar { .. } => true,
+            Self::Session { .. } | Self::Running { .. } => false,
+        }
+    }
+
     /// Returns the greatest number of windows that a record is in.
     pub(crate) fn count_per_record(self) -> u64 {
         match self {
@@ -56,7 +67,8 @@ pub enum CalendarUnit {
 }
 
 /// Reads a window and its time zone. The keys determine the window type; `kind` is optional and must agree with them.
-pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
+/// Windows of whole days that name no zone take `declared_zone`.
+pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone>) -> (Window, Option<Zone>) {
     if section.has("session_gap") {
         return (read_session(section), None);
     }
@@ -66,9 +78,11 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
     }
     let is_hopping = section.has("every");
     section.choice("kind", &[(if is_hopping { "hopping" } else { "tumbling" }, ())], Some(()));
-    let zone = read_zone(section);
+    let mut zone = read_zone(section);
+    let default_zone = declared_zone.filter(|zone| !zone.is_utc()).cloned();
+    let has_offset = section.has("offset");
     if let Some(size) = section.months("size", MAX_WINDOW_MONTHS) {
-        return (read_months(section, size), zone);
+        return (read_months(section, size), zone.or(default_zone));
     }
 
     let size = section.duration("size", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
@@ -86,6 +100,15 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
     let size_ms = millis(size);
     let every_ms = millis(every);
     let day_ms = millis(DAY);
+    if zone.is_none() && size_ms % day_ms == 0 && every_ms % day_ms == 0 {
+        zone = default_zone;
+        if zone.is_some() && has_offset && every_ms > day_ms {
+            let message = "missing: in a zone, weeks start on Monday instead of Thursday; name the zone of these \
+                           windows, and check their `offset`";
+            section.report("zone", message);
+        }
+    }
+
     let window = if zone.is_some() {
         if size_ms % day_ms != 0 || every_ms % day_ms != 0 {
             section.report(

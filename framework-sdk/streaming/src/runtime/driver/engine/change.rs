@@ -12,6 +12,7 @@ use std::time::SystemTime;
 
 use tracing::{info, warn};
 
+use super::cut_digits::ROUNDED_TO_ZERO;
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::{SplitEnumerator, files};
@@ -105,6 +106,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             self.convert_parquet_position(&mut register, &mut extension).await?;
         }
 
+        // It returns if the changed job still rounds to 0.
+        self.stalls.problems().clear(ROUNDED_TO_ZERO);
         self.write_extended(register, extension).await?;
         self.setup.job.revisions = self.extension.revisions.clone();
         info!(batch = self.register.committed.batch, "the job continues with the changed job file");

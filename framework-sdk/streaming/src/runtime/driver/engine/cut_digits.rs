@@ -1,7 +1,37 @@
-//! The note about times whose input has more digits than their column keeps.
+//! Reports of values that have more digits than their column keeps: times that are cut, and decimals that become 0.
 
-use crate::language::job::{AggregateFunction, Job};
+use std::collections::BTreeSet;
+
+use super::Engine;
+use crate::language::job::{AggregateFunction, Correction, Job};
 use crate::language::value::{CutColumns, Type};
+use crate::runtime::batch::SlotResult;
+use crate::storage::problems::ProblemKind;
+
+pub(super) const ROUNDED_TO_ZERO: ProblemKind = ProblemKind("rounded_to_zero");
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Raises a problem if the slots or the aggregation of a batch have rounded a number to 0.
+    pub(super) fn report_zeroed_columns(&self, results: &[SlotResult]) {
+        let aggregator = self.shards.as_ref().and_then(|shards| shards.operators().aggregator.as_ref());
+        let mut columns =
+            aggregator.map_or_else(BTreeSet::new, |aggregator| aggregator.output().zeroed.take());
+        columns.extend(results.iter().flat_map(|result| result.zeroed_columns.iter().cloned()));
+        if columns.is_empty() {
+            return;
+        }
+
+        let names: Vec<String> = columns.iter().map(|name| format!("`{}`", name.escape_debug())).collect();
+        let message = format!(
+            "numbers that are too small for the places of their column became 0: {}",
+            names.join(", ")
+        );
+        let has_scales = self.setup.job.rules.applies(Correction::DeclaredScale);
+        let types = if has_scales { "`decimal(38,18)` or `double precision`" } else { "`double precision`" };
+        let remedy = format!("cast the result to {types}; if 0 is right, ask for it with `round(…, 6)`");
+        self.stalls.problems().raise(ROUNDED_TO_ZERO, &message, &remedy);
+    }
+}
 
 /// Returns one note for each remedy.
 pub(super) fn describe_cut_digits(job: &Job, cut: &CutColumns) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use super::Implementation::{Resolved, Strict, Syntax};
 use super::{Apply, Arguments, Call, Function, Outcome, int, invalid};
-use crate::language::job::Rules;
+use crate::language::job::Correction;
 use crate::language::job::expr::datum::Datum;
 use crate::language::job::expr::exact::{Exact, Rounding, find_gcd};
 use crate::language::job::expr::parser::ParseError;
@@ -340,7 +340,11 @@ pub(super) const FUNCTIONS: &[Function] = &[
 /// Resolves a function that the releases have. There, its result had to fit a column.
 fn resolve_released(call: Call, released: ScalarFunction, apply: Apply) -> Result<TypedTerm, ParseError> {
     let kind = call.type_of(0);
-    let resolved = if call.rules == Rules::V2 { call.finish(released)? } else { call.strict(apply)? };
+    let resolved = if call.rules.applies(Correction::ExactExpressions) {
+        call.strict(apply)?
+    } else {
+        call.finish(released)?
+    };
     Ok(TypedTerm { kind, ..resolved })
 }
 

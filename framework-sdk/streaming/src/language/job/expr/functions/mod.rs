@@ -38,7 +38,7 @@ pub(super) use self::documents::normalize_json;
 pub(super) use self::patterns::{resolve_like, resolve_similar};
 use self::resolve::Call;
 pub(super) use self::resolve::{fit_argument, resolve};
-pub(super) use self::times::find_time_difference;
+pub(super) use self::times::{find_pattern_mistake, find_time_difference};
 use super::cast::build_time;
 use super::datum::Datum;
 use super::exact::Exact;
@@ -97,7 +97,7 @@ enum Prepared {
     Nothing,
     Regex(Regex),
     Zone(Zone),
-    TimeTemplate(TimeTemplate),
+    TimeTemplate(TimeTemplate, Zone),
     NumberTemplate(NumberTemplate),
     /// The type of the value that is looked for.
     Type(Type),
@@ -124,6 +124,10 @@ impl Builtin {
             return Ok(Datum::NULL);
         }
         (self.apply)(&Arguments { values, builtin: self })
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        self.name
     }
 
     /// Returns whether it rounds its first argument, to the places that a second one may give.
@@ -202,7 +206,7 @@ impl Arguments<'_> {
     /// Returns UTC for an argument that is absent.
     fn zone(&self, index: usize) -> Result<Cow<'_, Zone>, EvalError> {
         match &self.builtin.prepared {
-            Prepared::Zone(zone) => Ok(Cow::Borrowed(zone)),
+            Prepared::Zone(zone) | Prepared::TimeTemplate(_, zone) => Ok(Cow::Borrowed(zone)),
             _ if !self.has(index) => Ok(Cow::Owned(Zone::utc())),
             _ => Zone::from_name(self.text(index))
                 .map(Cow::Owned)

@@ -1,4 +1,4 @@
-//! Functions of dates and times. They work in UTC unless a zone is given, and never read a clock.
+//! Functions of dates and times. They never read a clock, and work in UTC unless the parser passes them a zone.
 
 use super::Implementation::{Resolved, Strict, Syntax};
 use super::{Arguments, Call, Function, Outcome, Prepared, int, invalid, text};
@@ -10,6 +10,7 @@ use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::TypedTerm;
 use crate::language::job::expr::warnings::Difference;
 use crate::language::job::expr::{EvalError, OUT_OF_RANGE};
+use crate::language::time::fields::{self, Purpose};
 use crate::language::time::{self, DAY_US, TimeParser, civil_of_days, days_of_civil};
 use crate::language::value::{Interval, Type, Value};
 
@@ -17,7 +18,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["DATE", "TIMESTAMP"],
         signatures: &["DATE '2024-03-01'", "TIMESTAMP '2024-03-01 10:00+01'"],
-        description: "Literals. A time without an offset is in UTC. In a job file both are \
+        description: "Literals. A time without an offset is in the job's zone. In a job file both are \
                       times, and a date is `'2024-03-01'::date`.",
         example: ("TIMESTAMP '2024-03-01 10:00'", "2024-03-01T10:00:00Z"),
         implementation: Syntax,
@@ -33,7 +34,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["current_date"],
         signatures: &["-> date"],
-        description: "The day of `now()` in UTC. It needs no parentheses.",
+        description: "The day of `now()` in the job's zone. It needs no parentheses.",
         example: ("current_date = now()::date", "true"),
         implementation: Resolved(|call| Ok(now().convert(Type::Date, call.rules))),
     },
@@ -179,7 +180,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         names: &["to_char"],
         signatures: &[
-            "time, 'template' -> text",
+            "time, 'template'[, 'zone'] -> text",
             "interval, 'template' -> text",
             "number, 'template' -> text",
         ],
@@ -342,14 +343,16 @@ fn resolve_to_char(call: Call) -> Result<TypedTerm, ParseError> {
     let template = call.literal(1).unwrap_or_default();
     let prepared = match call.type_of(0) {
         Some(kind) if kind.is_number() => Prepared::NumberTemplate(NumberTemplate::parse(template)?),
-        Some(Type::Interval) => Prepared::TimeTemplate(TimeTemplate::parse(template)?.require_span()?),
-        _ => Prepared::TimeTemplate(TimeTemplate::parse(template)?),
+        Some(Type::Interval) => {
+            Prepared::TimeTemplate(TimeTemplate::parse(template)?.require_span()?, call.zone(2)?)
+        }
+        _ => Prepared::TimeTemplate(TimeTemplate::parse(template)?, call.zone(2)?),
     };
 
     Call { prepared, ..call }.strict(|args| {
         let written = match &args.builtin.prepared {
             Prepared::NumberTemplate(template) => template.write(&args.exact(0)),
-            Prepared::TimeTemplate(template) => template.write(args.value(0)),
+            Prepared::TimeTemplate(template, zone) => template.write(args.value(0), zone),
             _ => None,
         };
         text(written.ok_or(OUT_OF_RANGE)?)
@@ -358,12 +361,12 @@ fn resolve_to_char(call: Call) -> Result<TypedTerm, ParseError> {
 
 fn prepare_reading(call: Call) -> Result<Call, ParseError> {
     let template = TimeTemplate::parse(call.literal(1).unwrap_or_default())?.require_readable()?;
-    Ok(Call { prepared: Prepared::TimeTemplate(template), ..call })
+    Ok(Call { prepared: Prepared::TimeTemplate(template, call.zone(2)?), ..call })
 }
 
 /// Returns the local time in microseconds, and its offset if the template has one.
 fn read(args: &Arguments<'_>) -> Result<(i128, Option<i64>), EvalError> {
-    let Prepared::TimeTemplate(template) = &args.builtin.prepared else { return Err(OUT_OF_RANGE) };
+    let Prepared::TimeTemplate(template, _) = &args.builtin.prepared else { return Err(OUT_OF_RANGE) };
     template
         .read(args.text(0))
         .ok_or(EvalError::Invalid("a text does not match its template, or is no valid time"))
@@ -393,6 +396,33 @@ pub(in crate::language::job::expr) fn find_time_difference(
         }
         _ => None,
     }
+}
+
+/// Returns the mistake in a call whose date pattern has a field twice, or the month in place of the minute.
+pub(in crate::language::job::expr) fn find_pattern_mistake(
+    name: &str,
+    arguments: &[TypedTerm],
+) -> Option<String> {
+    let pattern = arguments.get(1)?.as_text_literal()?;
+    let purpose = match name {
+        "to_timestamp" | "to_time" | "to_time_us" | "to_date" => Purpose::Reading,
+        "to_char" | "date_format" | "strftime" => Purpose::Writing,
+        _ => return None,
+    };
+
+    if pattern.contains('%') {
+        return fields::check_strftime(pattern, purpose);
+    }
+    // The name of a format, such as `date_time_utc`, has letters of templates.
+    if TimeParser::new(pattern).is_ok() {
+        return None;
+    }
+    fields::check(
+        pattern,
+        &TimeTemplate::parse(pattern).ok()?.list_fields(),
+        purpose,
+        "`MM` is the month, and `MI` the minute",
+    )
 }
 
 fn resolve_to_timestamp(call: Call) -> Result<TypedTerm, ParseError> {

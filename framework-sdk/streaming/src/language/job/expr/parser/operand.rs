@@ -1,9 +1,10 @@
 //! The grammar rules for operands: literals, columns, function calls and `case`.
 
 use super::{ParseError, ParseResult, Parser, check_depth};
+use crate::language::job::Correction;
 use crate::language::job::expr::available_columns;
 use crate::language::job::expr::cast::CastTarget;
-use crate::language::job::expr::functions::{find_time_difference, resolve};
+use crate::language::job::expr::functions::{find_pattern_mistake, find_time_difference, resolve};
 use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::{TypedTerm, equate, widen};
@@ -50,7 +51,8 @@ impl Parser<'_> {
         match (word.to_ascii_lowercase().as_str(), self.peek(0)) {
             ("case", _) if !is_column || self.is_ahead(0, &["when", "("]) => self.case(depth),
             ("timestamp" | "timestamptz" | "date", Some(Token::Text(..))) => {
-                TypedTerm::time(self.expect_text("a time")?, self.rules)
+                let text = self.expect_text("a time")?;
+                self.time_literal(text)
             }
             ("interval", Some(Token::Text(..))) => TypedTerm::interval(self.expect_text("an interval")?),
             ("array", Some(Token::Symbol("["))) if !is_column => {
@@ -84,7 +86,12 @@ impl Parser<'_> {
         };
 
         self.last_column = Some(self.position - 1);
-        Ok(TypedTerm { term: Term::Column(index), kind: Some(self.columns[index].kind) })
+        let kind = self.columns[index].kind;
+        if kind.declared_scale().is_some() && !self.rules.applies(Correction::ExactExpressions) {
+            // The expression is then parsed under the later rules.
+            return Err(ParseError(format!("column `{name}` needs exact arithmetic")));
+        }
+        Ok(TypedTerm { term: Term::Column(index), kind: Some(kind.without_scale()) })
     }
 
     fn call(&mut self, name: &str, depth: usize) -> ParseResult {
@@ -96,9 +103,9 @@ impl Parser<'_> {
                 let target = self.cast_target(&value)?;
                 self.expect(")")?;
                 return if name == "cast" {
-                    value.cast(target, self.rules)
+                    self.cast(value, target)
                 } else {
-                    Ok(value.try_cast(target, self.rules))
+                    Ok(self.try_cast(value, target))
                 };
             }
             "extract" => {
@@ -126,7 +133,10 @@ impl Parser<'_> {
             self.last_column = Some(self.position - 1);
         }
         self.differences.extend(find_time_difference(name, &arguments));
-        resolve(&name.replacen("jsonb", "json", 1), arguments, self.rules)
+        if let Some(mistake) = find_pattern_mistake(name, &arguments) {
+            self.context.usage.borrow_mut().pattern_mistake.get_or_insert(format!("`{name}`: {mistake}"));
+        }
+        self.resolve_in_zone(&name.replacen("jsonb", "json", 1), arguments)
     }
 
     /// Parses the name of the type to which `value` is cast.
@@ -165,6 +175,8 @@ impl Parser<'_> {
         results.push(if self.take("else") { self.or(depth)? } else { TypedTerm::NULL });
         self.expect("end")?;
 
+        self.align(&mut compared)?;
+        self.align(&mut results)?;
         equate(&mut compared, self.rules)?;
         let (results, kind) = widen(results, self.rules)?;
         let mut results: Vec<Term> = results.into_iter().map(|typed| typed.term).collect();

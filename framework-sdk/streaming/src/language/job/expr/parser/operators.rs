@@ -1,15 +1,14 @@
 //! The grammar rules for the operators that bind more tightly than a comparison.
 
 use super::{ParseError, ParseResult, Parser, check_depth};
-use crate::language::job::Rules;
-use crate::language::job::expr::functions::resolve;
+use crate::language::job::Correction;
 use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
 use crate::language::job::expr::term::{Arithmetic, Term};
 use crate::language::job::expr::typed::TypedTerm;
 use crate::language::job::expr::warnings::Difference;
 use crate::language::job::parse::units::parse_signed_duration_ms;
-use crate::language::value::{Type, Value};
+use crate::language::value::{Interval, Type, Value};
 
 /// Maximum number of operators. Each can add a level to the evaluated tree.
 const MAX_OPERATIONS: usize = 64;
@@ -91,6 +90,11 @@ impl Parser<'_> {
         }
 
         let ms = parse_signed_duration_ms(text)?;
+        // Outside UTC, a day has no fixed length.
+        if Interval::parse(text).is_some_and(|interval| interval.days != 0) && self.zone_of(left).is_some() {
+            return None;
+        }
+
         self.position += 2;
         Some(ms)
     }
@@ -131,7 +135,7 @@ impl Parser<'_> {
         loop {
             value = if self.take("::") {
                 self.count_operation()?;
-                self.cast_target(&value).and_then(|target| value.cast(target, self.rules))?
+                self.cast_target(&value).and_then(|target| self.cast(value, target))?
             } else if self.take("[") {
                 let key = self.or(depth + 1)?;
                 self.expect("]")?;
@@ -157,7 +161,7 @@ impl Parser<'_> {
 
     fn build_operation(&mut self, symbol: &str, operands: Vec<TypedTerm>) -> ParseResult {
         self.count_operation()?;
-        resolve(symbol, operands, self.rules)
+        self.resolve_in_zone(symbol, operands)
     }
 
     fn build_arithmetic(&mut self, left: TypedTerm, symbol: &str, right: TypedTerm) -> ParseResult {
@@ -175,16 +179,18 @@ impl Parser<'_> {
                 "`{symbol}` needs numeric operands, not {left_type} and {right_type}"
             )));
         };
-        let is_extracted = left.term.is_extracted() || right.term.is_extracted();
+        let is_extracted =
+            [&left, &right].iter().any(|side| self.context.is_extracted(&side.term, self.columns));
         if kind == Type::Int && function == Arithmetic::Divide && is_extracted {
             self.differences.insert(Difference::ExtractedQuotient);
         }
 
         let left = Box::new(left.term);
         let right = Box::new(right.term);
-        let term = match self.rules {
-            Rules::V2 => Term::Compute { function, left, right },
-            Rules::V3 | Rules::V4 => Term::Exact { function, left, right, kind },
+        let term = if self.rules.applies(Correction::ExactExpressions) {
+            Term::Exact { function, left, right, kind }
+        } else {
+            Term::Compute { function, left, right }
         };
         Ok(TypedTerm { term, kind: Some(kind) })
     }

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::SchemaRegistry;
 use crate::language::job::parse::section::Section;
 use crate::language::job::{Job, SinkTarget};
-use crate::language::value::{Column, DECIMAL_DIGITS, Type};
+use crate::language::value::{Column, Type, scaled_decimal};
 
 /// The most that Spark, Flink and Parquet read.
 const DECIMAL_PRECISION: u32 = 38;
@@ -121,8 +121,9 @@ fn derive_schema(full_name: &str, columns: &[Column]) -> String {
             Type::Bool => json!("boolean"),
             Type::Int => json!("long"),
             Type::Float => json!("double"),
-            Type::Decimal => json!({
-                "type": "bytes", "logicalType": "decimal", "precision": DECIMAL_PRECISION, "scale": DECIMAL_DIGITS,
+            Type::Decimal | scaled_decimal!() => json!({
+                "type": "bytes", "logicalType": "decimal", "precision": DECIMAL_PRECISION,
+                "scale": column.kind.places(),
             }),
             Type::Date => json!({ "type": "int", "logicalType": "date" }),
             Type::Time => json!({ "type": "long", "logicalType": "timestamp-millis" }),

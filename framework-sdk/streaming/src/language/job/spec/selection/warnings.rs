@@ -10,7 +10,7 @@ const WEEK_MS: i64 = 7 * 86_400_000;
 impl Job {
     /// Returns the warnings about the job's keys, windows and `having`.
     pub(crate) fn group_warnings(&self) -> Vec<String> {
-        [self.check_rounded_key(), self.check_stale_rows(), self.check_weeks()]
+        [self.check_rounded_key(), self.check_stale_rows(), self.check_weeks(), self.check_days()]
             .into_iter()
             .flatten()
             .collect()
@@ -56,6 +56,17 @@ impl Job {
                        row that matched; filter when you query the table, or in PostgreSQL, select the opposite \
                        condition as the column of `sink.delete_when`";
         Some(warning.to_owned())
+    }
+
+    fn check_days(&self) -> Option<String> {
+        let aggregate = self.aggregate.as_ref()?;
+        let zone = self.zone.as_ref().filter(|zone| !zone.is_utc())?.name();
+        (aggregate.window.has_whole_days() && aggregate.zone.is_none() && !self.declares_zone).then(|| {
+            format!(
+                "window: these are days in UTC, although the source is in {zone}; choose with `zone = \"{zone}\"` or \
+                 `zone = \"UTC\"` at the top of the job file"
+            )
+        })
     }
 
     fn check_weeks(&self) -> Option<String> {

@@ -9,7 +9,9 @@ use super::TimeFormat;
 use crate::language::job::Rules;
 use crate::language::job::parse::read_zone;
 use crate::language::job::parse::section::Section;
+use crate::language::time::fields::{Purpose, check_strftime};
 use crate::language::time::{TimeParser, Zone, parse_date};
+use crate::language::value::decimal::parse_size;
 use crate::language::value::number::Separators;
 use crate::language::value::{Column, Type};
 
@@ -20,6 +22,8 @@ pub struct Notation {
     pub(crate) separators: Separators,
     /// Accept epoch values that appear to be in another unit.
     pub(crate) trusts_epoch_unit: bool,
+    /// The `p` of each column that is a `decimal(p,s)`.
+    pub(crate) precisions: BTreeMap<String, u32>,
     /// The zone of columns that name none.
     zone: Option<Zone>,
     /// The format and zone of each column that holds times.
@@ -46,6 +50,14 @@ impl Notation {
             trusts_epoch_unit: !section.boolean("check_epoch_unit", true),
             zone: read_zone(section),
             ..Self::default()
+        }
+    }
+
+    /// Notes the precision in an entry of `columns`. Call it before its `name` and `type` are read.
+    pub(crate) fn peek_precision(&mut self, section: &Section<'_>) {
+        let peek = |key: &str| section.peek(key).and_then(toml::Value::as_str);
+        if let (Some(name), Some((precision, _))) = (peek("name"), peek("type").and_then(parse_size)) {
+            self.precisions.insert(name.to_owned(), precision.into());
         }
     }
 
@@ -111,6 +123,26 @@ impl Notation {
             );
             section.report("finite", message);
         }
+    }
+
+    /// Sets the zone of the columns that have none.
+    pub(crate) fn set_default_zone(&mut self, zone: Option<&Zone>) {
+        self.zone = self.zone.take().or_else(|| zone.cloned());
+    }
+
+    /// Returns the zone of the whole input, or else the only one besides UTC that its columns name.
+    pub(crate) fn find_common_zone(&self) -> Option<Zone> {
+        let mut named =
+            self.times.values().filter_map(|parser| parser.zone.as_ref()).filter(|zone| !zone.is_utc());
+        let only = named.next().filter(|first| named.all(|zone| zone == *first));
+        self.zone.as_ref().or(only).cloned()
+    }
+
+    pub(crate) fn find_pattern_mistake(&self) -> Option<String> {
+        self.times.iter().find_map(|(column, parser)| {
+            let mistake = check_strftime(&parser.name, Purpose::Reading)?;
+            Some(format!("the `format` of column `{column}`: {mistake}"))
+        })
     }
 
     /// Returns the parser for the times in `column`.

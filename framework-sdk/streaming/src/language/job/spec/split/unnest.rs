@@ -2,10 +2,11 @@
 
 use serde::Serialize;
 
-use crate::language::job::expr::parser;
+use crate::language::job::Term;
+use crate::language::job::expr::{Context, parser};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_column_type;
-use crate::language::job::{Rules, Term};
+use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 /// Emits one record per element of a JSON array. Its columns replace those of the same name, or are appended.
@@ -19,21 +20,27 @@ pub struct Unnest {
     pub position: Option<String>,
     /// Whether a null or empty array gives one record, in which both columns are null.
     pub keep_empty: bool,
+    /// The zone of elements that are times without an offset. `None` means UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<Zone>,
 }
 
 impl Unnest {
-    pub(crate) fn read(section: &mut Section<'_>, columns: &[Column], rules: Rules) -> Option<Self> {
+    pub(crate) fn read(section: &mut Section<'_>, columns: &[Column], context: &Context) -> Option<Self> {
         let text = section.text("unnest");
         let name = section.text("as");
-        let kind = read_column_type(section, "type").unwrap_or(Type::Text);
+        let kind = context.use_scale(read_column_type(section, "type").unwrap_or(Type::Text));
+        let zone = context.find_cast_zone(&Column { name: name.clone(), kind: Type::Json }, kind);
         let position = section.has("position").then(|| section.text("position"));
         let keep_empty = section.boolean("keep_empty", false);
         if position.as_ref() == Some(&name) {
             section.report("position", "must differ from `as`");
         }
 
-        match parser::parse_array(&text, columns, rules) {
-            Ok(array) => return Some(Self { array, output: Column { name, kind }, position, keep_empty }),
+        match parser::parse_array(&text, columns, context) {
+            Ok(array) => {
+                return Some(Self { array, output: Column { name, kind }, position, keep_empty, zone });
+            }
             Err(_) if text.is_empty() => {}
             Err(error) => section.report("unnest", error.to_string()),
         }

@@ -1,0 +1,189 @@
+//! The context in which a job's expressions are parsed: its rules, its time zone, and what is known about the columns
+//! besides their types. It follows the columns through the operators and the aggregation.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use super::cast::{CastSize, CastTarget};
+use super::parser::parse_term;
+use super::term::Term;
+use super::zoned::Clock;
+use crate::language::job::{Aggregate, AggregateFunction, Correction, Job, Operator, Rules};
+use crate::language::time::Zone;
+use crate::language::value::{Column, Type};
+
+/// The corrections that have made a difference to a job's expressions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Usage {
+    /// A zone other than UTC was applied.
+    pub(crate) zone: bool,
+    /// A column got more than six places.
+    pub(crate) scale: bool,
+    /// The first mistake in a date pattern.
+    pub(crate) pattern_mistake: Option<String>,
+}
+
+#[derive(Clone, Default)]
+struct ColumnFacts {
+    clock: Clock,
+    /// See [`Term::is_extracted`].
+    is_extracted: bool,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Context {
+    pub(crate) rules: Rules,
+    /// `None` if every time is read in UTC, whatever its clock.
+    pub(super) zone: Option<Zone>,
+    facts: BTreeMap<String, ColumnFacts>,
+    pub(crate) usage: RefCell<Usage>,
+}
+
+impl Context {
+    /// Returns the context of the first operator.
+    pub(crate) fn new(rules: Rules, zone: Option<Zone>) -> Self {
+        Self { rules, zone, ..Self::default() }
+    }
+
+    /// Moves past an operator whose input has `columns`.
+    pub(crate) fn pass_operator(&mut self, operator: &Operator, columns: &[Column]) {
+        match operator {
+            Operator::Map(output, term) => {
+                let facts = ColumnFacts {
+                    clock: if output.kind.is_time() { self.find_clock(term, columns) } else { Clock::Job },
+                    is_extracted: self.is_extracted(term, columns),
+                };
+                self.facts.insert(output.name.clone(), facts);
+            }
+            Operator::Project(projections) => {
+                let projected = projections.iter().map(|projection| {
+                    let mut facts = self.facts_of(&projection.input);
+                    if !projection.output.kind.is_time() {
+                        facts.clock = Clock::Job;
+                    } else if projection.zone.is_some() {
+                        facts.clock = Clock::Written;
+                    }
+                    (projection.output.name.clone(), facts)
+                });
+                self.facts = projected.collect();
+            }
+            Operator::Unnest(unnest) => _ = self.facts.remove(&unnest.output.name),
+            // A function mostly passes on the columns whose names it keeps.
+            Operator::Call(_) | Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
+        }
+    }
+
+    /// Moves on to the expressions over the columns of a group.
+    pub(crate) fn pass_aggregate(&mut self, aggregate: &Aggregate) {
+        let mut facts: BTreeMap<_, _> =
+            aggregate.keys.iter().map(|key| (key.clone(), self.facts_of(key))).collect();
+        for value in &aggregate.values {
+            let counts =
+                matches!(value.function, AggregateFunction::Count | AggregateFunction::CountDistinct);
+            if let Some(input) = value.column.as_ref().filter(|_| !counts) {
+                facts.insert(value.name.clone(), self.facts_of(&input.name));
+            }
+        }
+
+        if aggregate.window.has_whole_days() {
+            let clock = Clock::Own(aggregate.zone.clone().unwrap_or_else(Zone::utc));
+            for bound in ["window_start", "window_end"] {
+                facts.insert(bound.to_owned(), ColumnFacts { clock: clock.clone(), is_extracted: false });
+            }
+        }
+
+        self.facts = facts;
+        // Earlier releases had no `select`.
+        self.rules = self.rules.max(Rules::V3);
+    }
+
+    /// Returns the zone in which the column `input` is cast to `to`, if it needs one other than UTC.
+    pub(crate) fn find_cast_zone(&self, input: &Column, to: Type) -> Option<Zone> {
+        self.choose_cast_zone(&self.facts_of(&input.name).clock, input.kind, to)
+    }
+
+    pub(super) fn choose_cast_zone(&self, clock: &Clock, from: Type, to: Type) -> Option<Zone> {
+        match (from, to) {
+            (Type::Time | Type::TimeMicros, Type::Date) => self.use_zone(clock),
+            (Type::Date | Type::Text | Type::Json, Type::Time | Type::TimeMicros) => {
+                self.use_zone(&Clock::Job)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the type of a column of type `from` after a cast in `project`.
+    pub(crate) fn choose_cast_type(&self, from: Type, target: CastTarget) -> Type {
+        if target.kind != Type::Decimal || from.declared_scale().is_none() {
+            return target.find_finer_type().map_or(target.kind, |finer| self.use_scale(finer));
+        }
+        match target.size {
+            Some(CastSize::Digits(_, scale)) => Type::with_scale(scale.max(0).unsigned_abs()),
+            _ => from,
+        }
+    }
+
+    /// Returns `kind`, or a plain `decimal` under the rules that gave every computed decimal six places.
+    pub(crate) fn use_scale(&self, kind: Type) -> Type {
+        if !self.rules.applies(Correction::DeclaredScale) {
+            return kind.without_scale();
+        }
+        self.usage.borrow_mut().scale |= kind.declared_scale().is_some();
+        kind
+    }
+
+    /// Returns the zone of a clock, unless that is UTC, which every step assumes.
+    pub(super) fn use_zone(&self, clock: &Clock) -> Option<Zone> {
+        let job_zone = self.zone.as_ref()?;
+        let zone = if let Clock::Own(zone) = clock { zone } else { job_zone };
+        if zone.is_utc() {
+            return None;
+        }
+
+        self.usage.borrow_mut().zone = true;
+        Some(zone.clone())
+    }
+
+    pub(super) fn find_clock(&self, term: &Term, columns: &[Column]) -> Clock {
+        let Some(zone) = &self.zone else { return Clock::Job };
+        term.find_clock(zone, &|index| self.facts_of(&columns[index].name).clock)
+    }
+
+    pub(super) fn is_extracted(&self, term: &Term, columns: &[Column]) -> bool {
+        term.is_extracted(&|index| self.facts_of(&columns[index].name).is_extracted)
+    }
+
+    fn facts_of(&self, column: &str) -> ColumnFacts {
+        self.facts.get(column).cloned().unwrap_or_default()
+    }
+}
+
+impl Job {
+    /// Returns the context after the operators and the aggregation.
+    pub(crate) fn output_context(&self) -> Context {
+        let mut context = Context::new(self.rules, self.zone.clone());
+        let mut columns = self.source.columns.clone();
+        for operator in &self.operators {
+            context.pass_operator(operator, &columns);
+            operator.apply_schema(&mut columns);
+        }
+
+        if let Some(aggregate) = &self.aggregate {
+            context.pass_aggregate(aggregate);
+        }
+        context
+    }
+
+    /// Returns the zone in which a cast would find the day of an output column, unless that is UTC.
+    pub(crate) fn find_output_zone(&self, name: &str) -> Option<Zone> {
+        let context = self.output_context();
+        let selected = self.aggregate.as_ref().and_then(|aggregate| {
+            let (_, text) =
+                aggregate.selection.expressions.select.iter().find(|(own, _)| own.name == name)?;
+            let columns = aggregate.group_columns(self.pipeline_columns());
+            let (term, _) = parse_term(text, &columns, &context).ok()?;
+            Some(context.find_clock(&term, &columns))
+        });
+        context.use_zone(&selected.unwrap_or_else(|| context.facts_of(name).clock))
+    }
+}

@@ -1,0 +1,124 @@
+//! Time zones in the tree of an expression: the steps that apply one, and the zone in which a computed time is read.
+
+use serde::Serialize;
+
+use super::calendar::{TimeUnit, add_interval, from_local, negate_interval, to_local};
+use super::cast::build_time;
+use super::scalar_functions::ScalarFunction;
+use super::term::Term;
+use crate::language::time::Zone;
+use crate::language::value::{Interval, Type, Value};
+
+/// A step that the parser adds to an expression whose zone is not UTC.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ZoneStep {
+    ToWallClock,
+    /// A time that occurs twice means its first occurrence, so that a day includes all its hours.
+    FromWallClock,
+    /// The result of `FromWallClock` for an argument that is a literal.
+    Constant(Value),
+    /// Adds the months and days of an interval on the wall clock, and then the rest as elapsed time.
+    AddInterval {
+        subtracts: bool,
+        result: Type,
+    },
+}
+
+impl ZoneStep {
+    /// Returns `None` if the result is out of range.
+    pub(super) fn apply(&self, time: &Value, interval: Option<&Value>, zone: &Zone) -> Option<Value> {
+        let micros = time.epoch_micros()?;
+        let kind = if matches!(time, Value::TimeMicros(_)) { Type::TimeMicros } else { Type::Time };
+        match self {
+            Self::Constant(instant) => Some(instant.clone()),
+            Self::ToWallClock => build_time(to_local(micros, zone)?, kind),
+            Self::FromWallClock => {
+                let ms = zone.to_utc_ms(micros.div_euclid(1000).try_into().ok()?);
+                build_time(i128::from(ms) * 1000 + micros.rem_euclid(1000), kind)
+            }
+            Self::AddInterval { subtracts, result } => {
+                let Value::Interval(interval) = *interval? else { return None };
+                let interval = if *subtracts { negate_interval(interval)? } else { interval };
+
+                let days = Interval::new(interval.months, interval.days, 0);
+                let moved = if days == Interval::default() {
+                    micros
+                } else {
+                    from_local(add_interval(to_local(micros, zone)?, days)?, zone)?
+                };
+                build_time(moved + i128::from(interval.micros), *result)
+            }
+        }
+    }
+}
+
+/// The wall clock on which the day and the hour of a time are read.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) enum Clock {
+    /// That of the job.
+    #[default]
+    Job,
+    /// That of the job, from which the time was made. `to_utc` takes it back to that wall clock.
+    Written,
+    /// The start of a day keeps the zone that it was cut in. The result of `timezone` has UTC, because it is a wall
+    /// clock already.
+    Own(Zone),
+}
+
+impl Term {
+    /// Returns the clock of a time in a job whose zone is `job_zone`.
+    pub(super) fn find_clock(&self, job_zone: &Zone, of_column: &dyn Fn(usize) -> Clock) -> Clock {
+        let of = |term: &Self| term.find_clock(job_zone, of_column);
+        let of_any = |terms: &mut dyn Iterator<Item = &Self>| {
+            terms.map(of).find(|clock| *clock != Clock::Job).unwrap_or_default()
+        };
+
+        let (function, arguments) = match self {
+            Self::Column(index) => return of_column(*index),
+            Self::Case { branches, otherwise, .. } => {
+                return of_any(&mut branches.iter().map(|(_, then)| then).chain([&**otherwise]));
+            }
+            Self::Call { function, arguments } => (&**function, arguments),
+            _ => return Clock::Job,
+        };
+
+        match function {
+            ScalarFunction::AddMillis(_)
+            | ScalarFunction::NullIf
+            | ScalarFunction::Zoned(ZoneStep::AddInterval { .. }, _) => of(&arguments[0]),
+            ScalarFunction::DateTrunc(TimeUnit::Millis(_), zone) if zone != job_zone => of(&arguments[0]),
+            ScalarFunction::DateTrunc(_, zone) | ScalarFunction::Zoned(_, zone) => {
+                if zone == job_zone {
+                    Clock::Written
+                } else {
+                    Clock::Own(zone.clone())
+                }
+            }
+            ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast) => match cast.zone {
+                Some(_) => Clock::Written,
+                None if cast.from.is_time() => of(&arguments[0]),
+                None => Clock::Job,
+            },
+            ScalarFunction::ToTimestamp(parser) | ScalarFunction::ToTimestampMicros(parser)
+                if parser.zone.as_ref() == Some(job_zone) && !parser.is_epoch() =>
+            {
+                Clock::Written
+            }
+            ScalarFunction::Coalesce => of_any(&mut arguments.iter()),
+            ScalarFunction::Builtin(builtin) => match builtin.name() {
+                "timezone" => Clock::Own(Zone::utc()),
+                "+" | "-" => of(&arguments[0]),
+                "date_bin" => of(&arguments[1]),
+                "greatest" | "least" => of_any(&mut arguments.iter()),
+                "make_timestamp" | "to_timestamp_by_template" => match arguments.last() {
+                    Some(Self::Literal(Value::Text(zone))) if zone == job_zone.name() => Clock::Written,
+                    _ => Clock::Job,
+                },
+                _ => Clock::Job,
+            },
+            _ => Clock::Job,
+        }
+    }
+}
