@@ -119,6 +119,11 @@ impl ChangePlan {
         if conflicts.is_empty() {
             notes.extend(describe_notation_change(&reread, signature.is_stateful));
             notes.extend(old.and_then(|old| describe_output_change(&job, &old.output, &signature.output)));
+            if stored.rewrites_keys(&job, &signature) {
+                let note = "the rows of the aggregate change, so the next batch writes all its keys again; a key that \
+                            does not pass `having` keeps the row that the sink has";
+                notes.push(note.to_owned());
+            }
             if signature.is_stateful && changes.contains(&OPERATORS) {
                 let note = "the state keeps the records that the old operators let pass, so open windows and \
                             running totals combine both";
@@ -172,7 +177,7 @@ impl ChangePlan {
 pub(crate) async fn read_stored_job(client: &Client, name: &str) -> anyhow::Result<Option<StoredJob>> {
     let register = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
     let Some(mut stored) = StoredJob::parse(register.value()) else { return Ok(None) };
-    if stored.signature.is_none()
+    if stored.is_incomplete()
         && let Some(previous) = find_previous_spec(client, name).await?
     {
         stored.complete(read_attached_signature(&previous));

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::conflict::Conflict;
 use self::lineage::Lineage;
 use super::explain::{describe_columns, describe_window, format_millis};
+use super::expr::parser::parse_term;
 use super::{Aggregate, AggregateValue, Input, Job, SinkTarget, Window, topology};
 use crate::language::digest::hex_sha256;
 use crate::language::value::Column;
@@ -71,6 +72,10 @@ pub(crate) struct Signature {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     notation: BTreeMap<String, Fact>,
     pub(crate) output: Vec<Column>,
+    /// A digest of the expressions that turn the groups of a running aggregate into rows. `None` for other jobs, and
+    /// if release 0.3.0 wrote the signature.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    selection: Option<String>,
     /// The output columns by which the sink identifies a row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sink_key: Vec<String>,
@@ -116,6 +121,7 @@ impl Signature {
             settings: BTreeMap::new(),
             notation: notation::describe_notation(&job.source),
             output: job.output_columns(),
+            selection: digest_selection(job),
             sink_key: match &job.sink.target {
                 SinkTarget::Postgres(table) => table.key.clone(),
                 SinkTarget::Kafka(topic) => topic.key.clone(),
@@ -238,6 +244,26 @@ impl Signature {
         }
     }
 
+    /// Returns whether `new` is a running aggregate that would write another row for a group that this one has written.
+    pub(crate) fn has_other_rows(&self, new: &Self) -> bool {
+        new.selection.is_some()
+            && ((self.selection.is_some() && self.selection != new.selection)
+                || self.output != new.output
+                || self.sink_key != new.sink_key
+                || self.delete_when != new.delete_when)
+    }
+
+    /// Returns whether this may be the signature of a running aggregate that lacks its selection.
+    pub(crate) fn lacks_selection(&self) -> bool {
+        let has = |key| self.settings.contains_key(key);
+        self.selection.is_none() && (has(KEYS) || has(VALUES)) && !has("window")
+    }
+
+    /// Takes the selection from another signature of the same job, if this one has none.
+    pub(crate) fn complete(&mut self, other: Self) {
+        self.selection = self.selection.take().or(other.selection);
+    }
+
     /// Returns the keys of the settings in which `other` differs.
     pub(crate) fn list_changes<'a>(&'a self, other: &'a Self) -> Vec<&'a str> {
         let mut keys: Vec<&str> =
@@ -281,6 +307,19 @@ impl Signature {
     fn digests(&self, key: &str) -> impl Iterator<Item = &str> {
         self.facts(key).iter().map(|fact| fact.digest.as_str())
     }
+}
+
+/// Identifies the selection by its trees, which include the zone and not the spelling.
+fn digest_selection(job: &Job) -> Option<String> {
+    let aggregate = job.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }))?;
+    let columns = aggregate.group_columns(job.pipeline_columns());
+    let context = job.output_context();
+    let parse = |text: &String| parse_term(text, &columns, &context).ok();
+
+    let texts = &aggregate.selection.expressions;
+    let conditions: Vec<_> = texts.having.iter().chain(&texts.filter).map(parse).collect();
+    let outputs: Vec<_> = texts.select.iter().map(|(_, text)| parse(text)).collect();
+    Some(Fact::named(&to_json(&(conditions, outputs))).digest)
 }
 
 fn describe_operators(job: &Job) -> String {

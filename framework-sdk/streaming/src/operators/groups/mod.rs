@@ -207,6 +207,16 @@ impl GroupTable {
         self.records.ids().collect()
     }
 
+    /// Adds all groups to those that [`Self::take_updated`] returns.
+    pub(super) fn mark_all_updated(&mut self) {
+        for id in self.list_ids() {
+            if self.records.has_status(id, Status::Open) {
+                self.records.set_status(id, Status::Updated);
+                self.updated.push(id);
+            }
+        }
+    }
+
     /// Returns the groups that start in `range`, with their starts.
     pub(super) fn list_starts(&self, range: Range<i64>) -> impl Iterator<Item = (i64, GroupId)> {
         let starts = self.records.ids().map(|id| (self.records.identity(id).0, id));

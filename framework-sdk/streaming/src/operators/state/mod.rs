@@ -102,6 +102,13 @@ impl KeyedState {
         Ok(if self.is_running() { 0 } else { windows })
     }
 
+    /// Makes the next [`Self::advance`] of a running aggregate emit every key. Withheld rows are all emitted anyway.
+    pub(crate) fn mark_all_updated(&mut self) {
+        if self.is_running() && !self.operators.withholds_rows {
+            self.shards.iter_mut().for_each(|shard| shard.groups.mark_all_updated());
+        }
+    }
+
     pub(crate) fn operators(&self) -> &StatefulOperators {
         &self.operators
     }

@@ -500,6 +500,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.paths = shared_dirs::list_paths(&self.setup.job);
         extension.withholds_rows = self.setup.job.writes_final_rows();
         self.count_kept_records(plan.batch, results, &mut extension.kept_late);
+        extension.rewrites_keys = false;
 
         // The last batch is published, so its output is no longer read.
         extension.embedded_output = results.iter().filter_map(SlotResult::find_embedded_output).collect();
@@ -613,6 +614,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 watermark_ms,
             });
         };
+
+        if self.extension.rewrites_keys {
+            shards.mark_all_updated();
+        }
 
         let merger = Merger {
             job: self.setup.job.clone(),

@@ -52,6 +52,9 @@ pub(crate) struct RegisterExtension {
     /// The keyed state has results that no batch has written, because the job writes only final rows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) withholds_rows: bool,
+    /// The output of a running aggregate has changed, so the next batch writes all its keys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) rewrites_keys: bool,
     /// The file index as of the last commit. `None` for other sources, and until a released position is migrated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) files: Option<IndexSnapshot>,

@@ -105,11 +105,33 @@ impl StoredJob {
         job.can_resume(&hash).then(|| Signature::of(&job).with_hash(hash))
     }
 
-    /// Supplies the signature that the register lacks. One of another job is ignored.
+    /// Supplies the signature, or the part of it, that the register lacks. One of another job is ignored.
     pub(crate) fn complete(&mut self, signature: Option<Signature>) {
-        if self.signature.is_none() {
-            self.signature = signature.filter(|signature| signature.hash == self.topology_hash);
+        let Some(signature) = signature.filter(|signature| signature.hash == self.topology_hash) else {
+            return;
+        };
+        match &mut self.signature {
+            Some(own) => own.complete(signature),
+            None => self.signature = Some(signature),
         }
+    }
+
+    /// Returns whether the job file that built the position would show more than the register does.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.signature.as_ref().is_none_or(Signature::lacks_selection)
+    }
+
+    /// Returns whether `job`, which has `signature`, starts by writing all keys again.
+    pub(crate) fn rewrites_keys(&self, job: &Job, signature: &Signature) -> bool {
+        self.has_records()
+            && !self.finished
+            && !job.writes_final_rows()
+            && self.signature.as_ref().is_some_and(|old| old.has_other_rows(signature))
+    }
+
+    /// Returns whether release 0.3.0 or an earlier one wrote the value that this was parsed from.
+    pub(crate) fn predates_selections(&self) -> bool {
+        self.format < 5
     }
 
     /// Returns whether a release wrote the value that this was parsed from, which then has no signature.
@@ -168,7 +190,10 @@ impl StoredJob {
             conflicts.push(self.compare_rules(rules, reason));
         }
 
-        let has_same_output = self.signature.as_ref().is_none_or(|old| old.output == signature.output);
+        let has_same_output = self
+            .signature
+            .as_ref()
+            .is_none_or(|old| old.output == signature.output && !old.has_other_rows(&signature));
         let is_changed = self.has_position() && !(has_same_hash && has_same_output && rules == self.rules);
         if is_changed && !job.is_valid_under(rules) {
             // All its expressions would follow the current rules, although they hash as before.

@@ -90,6 +90,11 @@ impl ShardedState {
         Ok(())
     }
 
+    /// See [`KeyedState::mark_all_updated`].
+    pub(crate) fn mark_all_updated(&mut self) {
+        self.memory.mark_all_updated();
+    }
+
     /// See [`KeyedState::advance`].
     pub(crate) fn advance<E: From<StateError>>(
         &mut self,

@@ -39,12 +39,15 @@ pub async fn prepare_change(client: &Client, spec: &mut DriverSpec) -> anyhow::R
     let plan = ChangePlan::new(PositionHolder::Cluster, &stored, &job);
     ensure_accepted(&job.name, &plan)?;
 
-    let is_changed = stored.resume(&job).is_changed;
+    let resumption = stored.resume(&job);
+    let is_changed = resumption.is_changed;
     if is_changed && job.binary.is_none() {
         ensure_new_agents(client, &job.name).await?;
     }
 
-    let signature = if is_changed && stored.is_from_release() {
+    let needs_selection =
+        stored.predates_selections() && stored.rewrites_keys(&resumption.job, &resumption.signature);
+    let signature = if is_changed && (stored.is_from_release() || needs_selection) {
         stored.signature
     } else {
         // Keeps a repeated submission identical to the last one.

@@ -77,7 +77,14 @@ impl Signature {
     /// Returns every difference as a conflict for one `reason`.
     pub(crate) fn reject_changes(&self, new: &Self, reason: &'static str) -> Vec<Conflict> {
         let reject = |key| Conflict { reason, ..describe(key, self.facts(key), new.facts(key)) };
-        self.list_changes(new).into_iter().map(reject).collect()
+        let mut conflicts: Vec<_> = self.list_changes(new).into_iter().map(reject).collect();
+        if conflicts.is_empty() && self.selection.is_some() && self.selection != new.selection {
+            conflicts.push(Conflict {
+                reason,
+                ..Conflict::new("aggregate", "one `select` and `having`", "another")
+            });
+        }
+        conflicts
     }
 }
 

@@ -94,6 +94,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             extension.revisions.insert(plan.batch, self.setup.generation);
         }
 
+        let stored = StoredJob::new(&self.register, &self.extension);
+        extension.rewrites_keys |= stored.rewrites_keys(&self.setup.job, &signature);
+
         let old = extension.signature.replace(signature.clone());
         if let Some(old) = &old {
             self.check_output_columns(&old.output);

@@ -66,6 +66,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         scan.must_commit |= self.is_watermark_due(&scan);
         // A job that is no longer finite writes the rows that it has withheld, even if no input follows.
         scan.must_commit |= self.extension.withholds_rows && !self.setup.job.writes_final_rows();
+        scan.must_commit |= self.extension.rewrites_keys;
         scan.must_commit |= self.has_due_files(Duration::ZERO);
 
         let mut extension = self.extension.clone();
