@@ -18,7 +18,11 @@ fn probe_id(agent: &str) -> v1::TaskId {
     v1::TaskId { value: Some(format!("disk-probe.{agent}")) }
 }
 
-/// Returns the tasks to reconcile: one for each unreachable disk.
+fn build_probe(agent: &str) -> (v1::TaskId, Option<v1::AgentId>) {
+    (probe_id(agent), Some(v1::AgentId { value: Some(agent.to_owned()) }))
+}
+
+/// Returns the tasks to reconcile: one for each unreachable disk, and for each disk of a backup that is missing.
 pub(crate) fn list_agent_probes(job: &Job) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
     let Input::Received(_) = &job.source.input else { return Vec::new() };
     let client = WalClient::of(job);
@@ -29,8 +33,11 @@ pub(crate) fn list_agent_probes(job: &Job) -> Vec<(v1::TaskId, Option<v1::AgentI
         // The disk of an unreadable endpoint file has neither, and its agent is unknown.
         let is_known = !disk.address.is_empty() || disk.dir.is_some();
         if is_known && !roster.live.contains(&disk.address) {
-            probes.push((probe_id(&disk.agent), Some(v1::AgentId { value: Some(disk.agent.clone()) })));
+            probes.push(build_probe(&disk.agent));
         }
+    }
+    for disk in roster.missing_disks().filter(|disk| roster.restored.contains(&disk.id)) {
+        probes.push(build_probe(&disk.agent));
     }
     probes
 }
@@ -49,8 +56,14 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
     }
 
     WalClient::of(job).roster().send_modify(|roster| {
+        // A wiped host at the same address has replaced the disk before its agent was marked gone.
+        let absent_before = roster.absent.len();
+        roster
+            .absent
+            .retain(|absent| absent.disk.agent != agent || !roster.restored.contains(&absent.disk.id));
+
         // The disk may have returned under a new agent ID.
-        if roster.disks.iter().all(|disk| disk.agent != agent) {
+        if roster.absent.len() == absent_before && roster.disks.iter().all(|disk| disk.agent != agent) {
             return;
         }
 

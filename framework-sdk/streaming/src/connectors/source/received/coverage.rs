@@ -33,7 +33,10 @@ fn spans_zones(name: &str, replicas: &WalReplicas, listing: &WalListing) -> bool
 
 /// Forgets the absent disks once all that they held is known to have its replicas elsewhere.
 pub(super) fn update_absent(roster: &mut Roster, listing: &WalListing, copies: u64) {
-    roster.restored.retain(|id| listing.unreachable.iter().any(|disk| disk.id == *id));
+    let unread =
+        Vec::from_iter(listing.unreachable.iter().chain(roster.absent.iter().map(|absent| &absent.disk)));
+    roster.restored.retain(|id| unread.iter().any(|disk| disk.id == *id));
+
     for absent in roster.absent.iter_mut().filter(|absent| absent.cause == Absence::Missing) {
         let mut holders = listing.wals.values().flat_map(WalReplicas::endpoints);
         if holders.any(|holder| holder.lacks.contains(&absent.disk.id)) {

@@ -58,3 +58,26 @@ async fn only_an_agent_marked_gone_is_retired_and_the_note_outlives_the_driver()
         assert_eq!(describe_gone_agents(&job), None);
     }
 }
+
+#[tokio::test]
+async fn a_disk_of_a_backup_that_a_wiped_host_has_replaced_is_given_up_with_its_agent() {
+    let fixture = Fixture::new("kind = 'http'");
+    let (job, _) = claim(&fixture).await;
+    let client = WalClient::of(&job);
+    client.roster().send_modify(|roster| {
+        let lacks = vec!["disk".to_owned()];
+        roster.restored.insert("disk".to_owned());
+        roster.set_disks(vec![WalEndpoint {
+            id: "new".into(),
+            agent: "a2".into(),
+            lacks,
+            ..WalEndpoint::default()
+        }]);
+    });
+
+    for (state, missing) in [(TaskState::TaskUnreachable, 1), (TaskState::TaskGoneByOperator, 0)] {
+        respond_to_probe(&job, state);
+        assert_eq!(client.roster().borrow().absent.len(), missing);
+    }
+    assert!(describe_gone_agents(&job).unwrap().contains("lost: a1;"));
+}
