@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Stdio;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 use tepui::cluster::Options;
-use tepui_testkit::{Prerequisite, require};
+use tepui_testkit::{Prerequisite, finish_command, require};
 use tepui_tests::harness::{self, TestCluster, eventually};
 
 use crate::cluster::TEPUI;
@@ -35,6 +36,14 @@ async fn wait_for_problem(test: &TestCluster, kind: &str) -> Result<()> {
     .await
 }
 
+/// Runs a command that succeeds, as the administrator, and returns its standard error.
+async fn read_notes(test: &TestCluster, line: &str) -> Result<String> {
+    let mut command = test.cluster.command();
+    command.args(line.split(' ')).current_dir(test.cluster.dir());
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    Ok(finish_command(child).await?.ensure_exit_code(0)?.stderr)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_moves_returns_from_an_export_and_leaves_a_retired_agent() -> Result<()> {
     let test = harness::start(Options { secure: true, ..harness::stable_options(TEPUI, 1, 2) }).await?;
@@ -60,9 +69,13 @@ async fn a_volume_moves_returns_from_an_export_and_leaves_a_retired_agent() -> R
         );
     }
 
+    fs::write(dir.join("starts"), vec![1; 3 << 19])?;
+    assert_contains(&read_notes(&test, "volume export db 0 big.tar --owner ann").await?, "at least 2 MiB");
+
     fs::remove_dir_all(&dir).context("lose the volume")?;
     run_as(&test, ann, "job run db.toml", 0).await?;
     wait_for_problem(&test, "volume_missing").await?;
+    assert_contains(&run_as(&test, ann, "volume list db", 0).await?, "missing");
     assert_contains(&run_as(&test, ann, "volume import db 0 db.tar", 1).await?, "--yes");
     run_as(&test, ann, "volume import db 0 db.tar --yes", 0).await?;
     let (agent, _) = wait_for_starts(&test, 3).await?;
@@ -71,5 +84,7 @@ async fn a_volume_moves_returns_from_an_export_and_leaves_a_retired_agent() -> R
     wait_for_problem(&test, "retirement_blocked").await?;
     run_as(&test, None, &format!("agents drain {agent} --mark-gone --wait"), 0).await?;
     assert_ne!(wait_for_starts(&test, 4).await?.0, agent);
+
+    assert_contains(&read_notes(&test, "volume import db 7 db.tar --owner ann").await?, "`count` is above 7");
     Ok(())
 }

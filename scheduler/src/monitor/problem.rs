@@ -93,6 +93,8 @@ pub(super) struct Problem {
     pub(super) since_ms: Option<u64>,
     pub(super) what: String,
     pub(super) cause: Cause,
+    /// The persistence ID of the volume that it is about.
+    pub(super) volume: Option<String>,
 }
 
 /// Why a problem exists, and what to do about it.
@@ -125,7 +127,11 @@ impl Cause {
 }
 
 fn to_sentence(text: &str) -> String {
-    let text = capitalize(abridge(text).trim_end());
+    let text = abridge(text);
+    // A key of a job file, such as `sink.path`, keeps its case.
+    let starts_with_key =
+        text.split([' ', ':']).next().is_some_and(|word| word.trim_end_matches('.').contains('.'));
+    let text = if starts_with_key { text.trim_end().to_owned() } else { capitalize(text.trim_end()) };
     if text.ends_with('.') { text } else { text + "." }
 }
 
@@ -133,7 +139,15 @@ impl Problem {
     /// `predicate` continues a sentence that starts with the subject.
     pub(super) fn new(kind: &'static ProblemKind, subject: Subject, predicate: &str, cause: Cause) -> Self {
         let key = format!("{}/{}", subject.object.parent.as_deref().unwrap_or_default(), subject.object.id);
-        Self { kind, key, since_ms: None, what: format!("{} {predicate}", subject.title()), subject, cause }
+        Self {
+            kind,
+            key,
+            since_ms: None,
+            what: format!("{} {predicate}", subject.title()),
+            subject,
+            cause,
+            volume: None,
+        }
     }
 
     pub(super) fn since(self, wall_ms: u64) -> Self {

@@ -201,11 +201,15 @@ impl<'a> Report<'a> {
         let Problem { kind, subject, .. } = problem;
         let cause = self.visible_cause(problem);
         let related = &subject.related[..subject.related.len().min(MAX_RELATED_OBJECTS)];
-        json!({
+        let mut value = json!({
             "kind": kind.name, "severity": kind.severity, "object": subject.object, "related": related,
             "since_ms": problem.since_ms, "what": problem.what, "why": cause.why, "remedy": cause.remedy,
             "command": cause.command, "anchor": kind.anchor,
-        })
+        });
+        if let Some(volume) = &problem.volume {
+            value["volume"] = volume.as_str().into();
+        }
+        value
     }
 
     fn visible_cause(&self, problem: &Problem) -> Cause {

@@ -24,7 +24,10 @@ pub enum OfflineError {
          or --new-ca if every copy is lost"
     )]
     MissingKey,
-    #[error("failed to restore the cluster's CA with the sealing key: {0}")]
+    #[error(
+        "failed to restore the cluster's CA with the sealing key: {0}; after `tepui security rotate-key`, later \
+         backups need the new key file"
+    )]
     Key(#[from] tepui_tls::TlsError),
     /// The state that was read cannot bootstrap a cluster.
     #[error("{}: {reason}", path.display())]

@@ -18,6 +18,9 @@ pub(super) const MAX_XATTR_BYTES: usize = 128 << 10;
 /// For the headers of one entry, which the library keeps in memory. It is enough for a file with 600,000 holes.
 const MAX_HEADER_BYTES: u64 = 16 << 20;
 const MAX_NOTE_BYTES: u64 = 8 << 10;
+/// The least that an entry counts against a volume's size, so that empty files are limited too.
+const ENTRY_BYTES: u64 = 16;
+const DIRECTORY_BYTES: u64 = 512;
 
 /// Returns whether the client may read and create files with a UID and a GID.
 pub(crate) type OwnerCheck<'a> = &'a mut dyn FnMut(u32, u32) -> io::Result<bool>;
@@ -53,22 +56,35 @@ impl Read for MeteredReader<'_> {
 
 pub(super) type Entry<'a, 'r> = tar::Entry<'a, MeteredReader<'r>>;
 
-/// Checks the checksum of an export of volumes, and returns their number. Blocking.
+/// Checks the checksum of an export of volumes, and returns the size in bytes that each needs. Blocking.
 ///
 /// # Errors
 /// It is no such export, is corrupt or incomplete, or cannot be read.
-pub fn verify_volume_archive(source: &mut dyn Read) -> io::Result<usize> {
+pub fn verify_volume_archive(source: &mut dyn Read) -> io::Result<Vec<u64>> {
+    let mut sizes: Vec<u64> = Vec::new();
     read_entries(&mut BufReader::with_capacity(BUFFER_BYTES, source), &mut |entry, _| {
+        if entry.path()? == Path::new(&sizes.len().to_string()) {
+            sizes.push(0);
+        } else if let Some(size) = sizes.last_mut() {
+            *size = size.saturating_add(measure_entry(entry)?);
+        }
         entry.header().entry_size()
-    })
+    })?;
+    Ok(sizes)
 }
 
-/// Visits the entries of the volumes, verifies the checksum, and returns the number of volumes. `visit` returns how
-/// many bytes of an entry it has left unread.
+/// Returns what an entry counts against the size of its volume.
+pub(super) fn measure_entry(entry: &Entry<'_, '_>) -> io::Result<u64> {
+    let header = entry.header();
+    Ok(header.entry_size()?.max(if header.entry_type().is_dir() { DIRECTORY_BYTES } else { ENTRY_BYTES }))
+}
+
+/// Visits the entries of the volumes, and verifies the checksum. `visit` returns how many bytes of an entry it has
+/// left unread.
 pub(super) fn read_entries(
     source: &mut dyn Read,
     visit: &mut impl FnMut(&mut Entry<'_, '_>, &Meter) -> io::Result<u64>,
-) -> io::Result<usize> {
+) -> io::Result<()> {
     let meter = Meter::default();
     meter.allowed_bytes.set(MAX_NOTE_BYTES);
     let mut archive = tar::Archive::new(MeteredReader { source, meter: &meter });
@@ -100,7 +116,7 @@ pub(super) fn read_entries(
             if read_note(entry)? != expected {
                 return Err(invalid("the archive is corrupt: checksum mismatch"));
             }
-            return Ok(manifest.volumes);
+            return Ok(());
         }
         unread_bytes = visit(&mut entry, &meter)?;
     }

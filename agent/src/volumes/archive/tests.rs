@@ -136,7 +136,10 @@ fn the_owners_rights_and_the_volumes_size_limit_a_copy() {
 
     let archive = export(&dirs);
     assert_eq!(unpack_one(&archive, SIZE_BYTES, false).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
-    assert!(unpack_one(&archive, 2_000, true).unwrap_err().to_string().contains("raise `size`"));
+
+    let needed = verify_volume_archive(&mut &archive[..]).unwrap()[0];
+    unpack_one(&archive, needed, true).unwrap();
+    assert!(unpack_one(&archive, needed - 1, true).unwrap_err().to_string().contains("raise `size`"));
 }
 
 #[test]

@@ -17,12 +17,9 @@ use tar::EntryType;
 
 use super::format::{
     BUFFER_BYTES, Entry, MAX_DEPTH, MAX_XATTR_BYTES, Meter, OwnerCheck, XATTR_PREFIX, foreign_owner, invalid,
-    is_portable_xattr, locate, read_entries,
+    is_portable_xattr, locate, measure_entry, read_entries,
 };
 
-/// What each entry counts against a volume's size besides its content, so that empty files are limited too.
-const ENTRY_BYTES: u64 = 16;
-const DIRECTORY_BYTES: u64 = 512;
 /// The disk gets a file in pieces of this size while the copy goes on, which shortens the final sync.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Smaller files are left to the kernel, which writes many at once.
@@ -106,7 +103,7 @@ impl Unpacker<'_> {
         }
 
         let content_bytes = entry.header().entry_size()?;
-        self.charge(content_bytes.max(if kind.is_dir() { DIRECTORY_BYTES } else { ENTRY_BYTES }))?;
+        self.charge(measure_entry(entry)?)?;
         meter.allowed_bytes.set(content_bytes);
 
         let target = entry.link_name()?.unwrap_or_default().into_owned();
@@ -173,8 +170,8 @@ impl Unpacker<'_> {
 
     fn charge(&mut self, bytes: u64) -> io::Result<()> {
         let left = self.free_bytes.checked_sub(bytes);
-        self.free_bytes =
-            left.ok_or_else(|| invalid("the files exceed the volume's size; raise `size` first"))?;
+        let reason = "the files exceed the volume's size; raise `size` first: an export says how far";
+        self.free_bytes = left.ok_or_else(|| invalid(reason))?;
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use tepui_scheduler_core::master::view::changed_tasks;
 use tepui_scheduler_core::registry::TaskRow;
 use tepui_std_ext::text::format_count;
 
+use super::volumes::has_lost_volume;
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_recurring};
 use crate::monitor::history::Event;
 use crate::monitor::object::{Subject, abridge, quote, shorten, task_ref};
@@ -227,7 +228,7 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
             }
             None => is_loop,
         };
-    if !is_current {
+    if !is_current || has_lost_volume(inputs, &streak.last) {
         return None;
     }
 

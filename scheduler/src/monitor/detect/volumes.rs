@@ -1,12 +1,13 @@
 //! Problems of persistent volumes: the alerts of their agents, and volumes that are newer than a restored backup.
 
+use tepui_proto::placement::find_resource_owner;
 use tepui_proto::tepui::agent_link::VolumeAlert;
 use tepui_proto::tepui::agent_link::volume_alert::Kind;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::conversion::volume_name;
 use tepui_scheduler_core::ids::FrameworkId;
-use tepui_scheduler_core::registry::AgentRecord;
+use tepui_scheduler_core::registry::{AgentRecord, TaskRow};
 
 use super::Inputs;
 use crate::monitor::object::{ObjectRef, Right, Subject, quote, shorten};
@@ -25,7 +26,12 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
                 Kind::Unknown => continue,
             };
             problems.push(
-                Problem { key: format!("{id}/{}", alert.path()), ..problem }.since(alert.since_wall_ms()),
+                Problem {
+                    key: format!("{id}/{}", alert.path()),
+                    volume: alert.persistence_id.clone(),
+                    ..problem
+                }
+                .since(alert.since_wall_ms()),
             );
         }
     }
@@ -34,6 +40,21 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
         problems.extend(agent.unclaimed_volumes.iter().filter_map(|id| describe_unclaimed(agent, id)));
     }
     problems
+}
+
+/// Returns whether a task had a volume that is missing, or has been replaced since. That explains its failure.
+pub(super) fn has_lost_volume(Inputs { registry, local, .. }: Inputs<'_>, row: &TaskRow) -> bool {
+    let Some(agent) = registry.agents.get(&row.agent) else { return false };
+    let alerts = local.and_then(|local| local.volume_alerts.get(&row.agent));
+    let is_missing = |id: &str| {
+        let mut alerts = alerts.into_iter().flat_map(|alerts| alerts.iter());
+        alerts.any(|alert| alert.kind() == Kind::Missing && alert.persistence_id() == id)
+    };
+
+    let existing = Vec::from_iter(agent.total().iter().filter_map(volume_name));
+    let resources = row.decode().task.unwrap_or_default().resources;
+    let own = resources.iter().filter(|resource| find_resource_owner(resource).is_some());
+    own.filter_map(volume_name).any(|name| is_missing(&name.1) || !existing.contains(&name))
 }
 
 fn describe_missing(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {

@@ -182,6 +182,8 @@ impl Detector<'_> {
         }
         if let Some(error) = streams::read_alarms(registry, driver.name()).trouble {
             why = format!("{error} ({why})");
+            remedy = "Follow the error's advice. Unless that resumes the stream, submit it again.";
+            command = format!("tepui stream status {}", quote(driver.name()));
             subject = Subject::status(registry, driver);
         }
         Some(Problem::new(kind, subject, predicate, Cause::new(&why, remedy, &command)).since(since_ms))
@@ -211,7 +213,7 @@ impl Detector<'_> {
             reason = format!("{reason}. Sink: {sink}");
         }
 
-        let remedy = "Restore what it waits for. It retries, and continues from its last commit.";
+        let remedy = "Restore or correct what it waits for. It retries, and continues from its last commit.";
         let cause = if stalled_on == StallCause::Executors { self.explain_executors(driver) } else { None };
         let cause =
             cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
@@ -341,8 +343,12 @@ impl Detector<'_> {
         let registry = self.inputs.registry;
         let id = job.demand.as_ref()?.agent_id.as_deref()?;
         let Some(agent) = registry.agents.get(id) else {
-            let remedy = "Bring that agent back. If it will not return, use `tepui volume import`, or \
-                          `tepui job abandon-volumes` to start without the data.";
+            let remedy = if registry.is_gone(&AgentId::from(id)) {
+                "Use `tepui volume import`, or `tepui job abandon-volumes` to start without the data."
+            } else {
+                "Bring that agent back. If it will not return, use `tepui volume import`, or \
+                 `tepui job abandon-volumes` to start without the data."
+            };
             return Some(Cause::new(
                 job.waiting_reason.as_deref()?,
                 remedy,

@@ -127,6 +127,7 @@ fn describe_expiry(expiry: &Expiry, now_ms: u64) -> Problem {
         subject: expiry.subject.clone(),
         key: format!("{}/{}", expiry.kind, expiry.id),
         since_ms: None,
+        volume: None,
         what: format!("{} {state}", expiry.title),
         cause: Cause::new(&format!("{when}. {}", expiry.consequence), expiry.remedy, expiry.command),
     }

@@ -96,7 +96,7 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
     };
     if Box::pin(protect_volumes(&action, args, &agent, deadline)).await? == AgentState::Retired {
         let result = json!({"action": verb, "agent_id": agent});
-        return output::confirm(args.output, &result, &format!("agent {agent} is drained"))
+        return output::confirm(args.output, &result, &format!("agent {agent} is drained and gone"))
             .map(|()| ExitCode::SUCCESS);
     }
 
@@ -132,7 +132,7 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
                 // A move has replaced the default handling of signals.
                 () = signals::interrupted(), if mark_gone => anyhow::bail!("interrupted; the drain continues"),
             }
-            message = format!("agent {agent} is drained");
+            message = format!("agent {agent} is drained{}", if mark_gone { " and gone" } else { "" });
         } else if !force {
             // The drain has begun, so a failure to watch it is no error.
             let deadline = Some(Instant::now() + OBSTACLE_TIMEOUT);

@@ -141,7 +141,8 @@ enum JobCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Give up an instance's persistent volumes on a removed agent, and start it with empty ones.
+    /// Give up an instance's persistent volumes on an agent that is removed, or away since a restore, and start it
+    /// with empty ones.
     AbandonVolumes {
         /// Job name.
         name: String,

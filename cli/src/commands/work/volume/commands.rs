@@ -168,6 +168,7 @@ async fn list(job: Option<String>, agent: Option<String>, args: &ClientArgs) -> 
     let agent = find_agent(args, agent).await?;
     let mut sets = inventory::list_stored(&args.client()?).await?;
     inventory::ask_drivers(args, &mut sets, &|_| true).await?;
+    Box::pin(inventory::mark_missing(args, &mut sets)).await;
     sets.retain(|set| job.is_none() || set.job == job);
     sets.retain(|set| agent.as_ref().is_none_or(|agent| *agent == set.location.agent_id));
     sets.sort_by_key(|set| (set.job.clone(), set.index));
@@ -200,10 +201,20 @@ async fn export(instance: &InstanceArgs, path: &Path, force: bool, args: &Driver
     let status = transfer.run(TransferKind::Export, Some(Route::ToFile(partial.path())), None).await?;
 
     partial.as_file().sync_all().with_context(failed)?;
-    tepui_agent::verify_volume_archive(&mut partial.reopen()?).with_context(failed)?;
+    let sizes = tepui_agent::verify_volume_archive(&mut partial.reopen()?).with_context(failed)?;
     let persisted = if force { partial.persist(path) } else { partial.persist_noclobber(path) };
     persisted.with_context(failed)?;
     sync_parent_dir(path).with_context(failed)?;
+
+    for (number, (bytes, size_mb)) in sizes.iter().zip(&status.sizes_mb).enumerate() {
+        let needed_mb = bytes.div_ceil(1 << 20);
+        if needed_mb > u64::from(*size_mb) {
+            print_status(&format!(
+                "warning: persistent_volumes[{number}] holds more than its size of {size_mb} MiB; an import or a \
+                 move needs a `size` of at least {needed_mb} MiB"
+            ));
+        }
+    }
     report(args, &transfer, "exported", &status)
 }
 
@@ -233,10 +244,12 @@ async fn import(
     // A bad file must not stop the instance.
     let failed = || format!("read {}", path.display());
     ensure!(path.metadata().with_context(failed)?.is_file(), "{} is not a regular file", path.display());
-    let count = File::open(path)
+    let sizes = File::open(path)
         .and_then(|mut file| tepui_agent::verify_volume_archive(&mut file))
         .with_context(failed)?;
-    print_status(&format!("{} is intact, and has {}", path.display(), format_count(count, "volume")));
+    let needed = Vec::from_iter(sizes.iter().map(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
+    let count = format_count(sizes.len(), "volume");
+    print_status(&format!("{} is intact, and has {count} of {}", path.display(), needed.join(", ")));
 
     let transfer = instance.select(args).await?;
     let to = find_agent(&args.client, to).await?;
@@ -252,6 +265,12 @@ async fn import(
 
     let kind = TransferKind::Import { to, keeps_old: present.is_empty() };
     let status = transfer.run(kind, Some(Route::FromFile(path)), None).await?;
+    if status.is_beyond_count {
+        print_status(&format!(
+            "note: {transfer} does not run until the job's `count` is above {}",
+            instance.index
+        ));
+    }
     report(args, &transfer, "imported", &status)
 }
 

@@ -50,6 +50,8 @@ pub(super) enum VolumeState {
     Unknown,
     /// An instance has them, but no registered agent.
     Unavailable,
+    /// Their agent does not find the directory of one. Only the list shows this.
+    Missing,
     /// Another framework has created it.
     Foreign,
 }
@@ -111,6 +113,21 @@ pub(super) async fn list_stored(client: &Client) -> anyhow::Result<Vec<VolumeSet
         }
     }
     Ok(sets.into_values().collect())
+}
+
+/// Marks the volumes that the masters report as missing, if the user may view their problems.
+pub(super) async fn mark_missing(args: &ClientArgs, sets: &mut [VolumeSet]) {
+    let view: serde_json::Value = api::get(args, api::CLUSTER_PATH).await.unwrap_or_default();
+    let problems = view["problems"].as_array().into_iter().flatten();
+    for problem in problems.filter(|problem| problem["kind"] == "volume_missing") {
+        let volume = problem["volume"].as_str().unwrap_or_default();
+        let shared_id = volume.rsplit_once('.').map_or(volume, |(id, _)| id);
+        for set in sets.iter_mut().filter(|set| problem["object"]["id"] == set.location.agent_id) {
+            if [volume, shared_id].contains(&set.location.id.as_str()) {
+                set.state = VolumeState::Missing;
+            }
+        }
+    }
 }
 
 /// Returns some of the volumes of the registered agents, with their states.

@@ -95,6 +95,12 @@ pub struct TransferStatus {
     pub target: Option<VolumeLocation>,
     /// Number of volumes.
     pub count: usize,
+    /// The `size` of each in the job, in MiB.
+    #[serde(default)]
+    pub sizes_mb: Vec<u32>,
+    /// The job's `count` does not reach the instance.
+    #[serde(default)]
+    pub is_beyond_count: bool,
     /// The instance's latest launch. A driver of an earlier release ignores transfers, and would start another.
     pub launch: u64,
 }

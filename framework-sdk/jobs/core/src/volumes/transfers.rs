@@ -227,6 +227,8 @@ impl Job {
             source: self.pins.get(&index).and_then(VolumeLocation::of),
             target: transfer.target.as_ref().map(|target| target.location.clone()),
             count: self.spec().task.persistent_volumes.len(),
+            sizes_mb: self.spec().task.persistent_volumes.iter().map(|volume| volume.size_mb).collect(),
+            is_beyond_count: !self.spec().per_agent && index >= self.record.count,
             launch: self.placement.owners.get(&index).map_or(0, |owner| owner.record.launch),
         })
     }
@@ -280,7 +282,13 @@ impl Job {
         id: &str,
         seen: &TransferStatus,
     ) -> Result<bool, Rejection> {
-        if seen.waiting_reason.is_some() || self.renew_transfer(context, index, id)? != *seen {
+        // A change of the job's sizes or count does not affect the copy.
+        let current = TransferStatus {
+            sizes_mb: seen.sizes_mb.clone(),
+            is_beyond_count: seen.is_beyond_count,
+            ..self.renew_transfer(context, index, id)?
+        };
+        if seen.waiting_reason.is_some() || current != *seen {
             return Err(self.describe_interruption(index));
         }
         let Some(Transfer { kind, target, .. }) = self.transfers.active.remove(&index) else {

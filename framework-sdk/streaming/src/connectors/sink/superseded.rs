@@ -31,12 +31,8 @@ pub(crate) fn realign_files(
         let message = format!(
             "the job repeats the rows of {files} from after the backup that `sink.path` no longer had"
         );
-        let remedy = format!(
-            "discard what readers took before the restore from part-{next_number:010} on, then run \
-             `tepui stream dismiss {} {}`",
-            job.name, ROWS_REPEATED.0
-        );
-        problems.raise(ROWS_REPEATED, &message, &remedy);
+        let remedy = format!("discard what readers took before the restore, from part-{next_number:010} on");
+        problems.raise_until_dismissed(ROWS_REPEATED, &job.name, &message, &remedy);
     }
 
     // The mark goes first, or another attempt would take the superseded files for moved away.

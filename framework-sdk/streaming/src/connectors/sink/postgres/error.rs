@@ -154,6 +154,7 @@ fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
 fn suggest_remedy(key: &str, code: &str) -> &'static str {
     match (key, code) {
         (_, "42P01") => "create the table, or set `sink.create = true`",
+        (_, "28P01") => "check the user, and correct the password in its file or with `tepui secret set`",
         (_, "3F000") => "create the schema",
         (_, "42703") => "add the column to the table; names are case-sensitive",
         (_, "42501") => "grant the privilege to the user in `sink.url`",

@@ -411,11 +411,8 @@ impl WalEnumerator {
     fn report_loss(&mut self, problems: &ProblemTracker) {
         if let Some(loss) = self.skipped_loss.take() {
             let message = format!("the job has skipped missing records, most recently {loss}");
-            let remedy = format!(
-                "send them as new requests if you can, then run `tepui stream dismiss {} {}`",
-                self.job.name, RECORDS_LOST.0
-            );
-            problems.raise(RECORDS_LOST, &message, &remedy);
+            let remedy = "send them as new requests if you can";
+            problems.raise_until_dismissed(RECORDS_LOST, &self.job.name, &message, remedy);
         }
     }
 
@@ -428,7 +425,10 @@ impl WalEnumerator {
         let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
         let holds_watermark = self.job.uses_watermark() && self.may_hide_wal(unreachable);
         let stall_reason = if agents.is_empty() {
-            gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
+            let remedy = "have the sender repeat it, or give it up with `source.on_gap = \"skip\"`";
+            gap.map(|gap| {
+                format!("request {} of sender {} has not been found yet; {remedy}", gap.missing, gap.sender)
+            })
         } else {
             let more = if holds_watermark {
                 "; no window closes until they return or are listed in `source.retired_agents` or marked gone"
