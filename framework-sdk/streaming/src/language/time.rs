@@ -5,6 +5,7 @@
 
 pub(crate) mod fields;
 mod format;
+pub(crate) mod repeated_hour;
 mod spelling;
 mod zone;
 

@@ -1,6 +1,7 @@
 //! Field decoding: parses text fields into typed values according to the job's columns, and extracts the event time.
 
 mod hint;
+mod local_times;
 mod scalars;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ use std::cell::Cell;
 
 use tepui_std_ext::text::format_count;
 
+use self::local_times::LocalTimes;
 use self::times::KnownDate;
 use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};
 use crate::connectors::registry::MessageError;
@@ -82,6 +84,8 @@ pub(crate) struct FieldParser<'a> {
     has_cut_digits: Vec<Cell<bool>>,
     /// For each column, the last date of a time in the usual spelling.
     last_dates: Vec<Cell<KnownDate>>,
+    /// Set if the source is ordered by a time in a zone other than UTC.
+    local_times: Option<Box<LocalTimes>>,
 }
 
 impl<'a> FieldParser<'a> {
@@ -95,6 +99,7 @@ impl<'a> FieldParser<'a> {
             time_parsers: columns.iter().map(|column| notation.time_parser(&column.name)).collect(),
             checks_epoch_unit: !notation.trusts_epoch_unit,
             has_cut_digits: vec![Cell::new(false); columns.len()],
+            local_times: LocalTimes::new(source),
             last_dates: vec![Cell::new(KnownDate::EPOCH); columns.len()],
         }
     }

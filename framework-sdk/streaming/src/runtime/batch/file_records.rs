@@ -37,6 +37,7 @@ impl SlotRunner {
             found += 1;
             let processed = match record.decoded {
                 Decoded::Row(mut row) => {
+                    decoder.place_row(&mut row, &mut progress.local_times.order);
                     let processed = self.process_values(&mut row.values, row.event_ms, task, progress);
                     decoder.recycle(row.values);
                     processed

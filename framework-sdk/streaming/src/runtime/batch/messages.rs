@@ -82,7 +82,8 @@ impl SlotRunner {
                 None => row,
                 Some(drift) => row.and_then(|row| drift.check(message, row)),
             };
-            let decoded = row.map_err(decode_error).and_then(|row| {
+            let decoded = row.map_err(decode_error).and_then(|mut row| {
+                decoder.parser().place_row(&mut row, &mut progress.local_times.order);
                 let event_ms = row.event_ms;
                 self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);

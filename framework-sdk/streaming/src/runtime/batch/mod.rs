@@ -8,6 +8,7 @@
 //! file_records.rs  decodes the records of a file range for a slot
 //! parquet_rows.rs  passes the typed rows of a Parquet range to a slot
 //! messages.rs      decodes the messages of a topic or receiver for a slot
+//! local_times.rs   carries the order of local times across slots and batches
 //! schemas.rs       a slot's schemas, and its stall while the registry is unavailable
 //! screen.rs        finds staged rows that the sink cannot take
 //! rejected_rows.rs stores the rows that PostgreSQL has rejected
@@ -28,6 +29,7 @@ mod commit;
 mod dead_letters;
 mod file_records;
 mod held_slot;
+pub(crate) mod local_times;
 pub(crate) mod messages;
 pub(crate) mod pacing;
 mod parquet_rows;

@@ -127,7 +127,7 @@ impl SlotRunner {
         let Some(decoder) = decoder else { return self.process_rendering(step, task, progress) };
         let codes = cache.as_ref().and_then(|cache| decoder.encode_keys(&step.file.rows, cache.keys()));
         let mut coded = cache.zip(codes);
-        let Some(rows) = decoder.decode(&step.file.rows) else {
+        let Some(rows) = decoder.decode(&step.file.rows, &mut progress.local_times.order) else {
             return self.process_rendering(step, task, progress);
         };
 
@@ -191,9 +191,13 @@ impl SlotRunner {
         let lines = RangeData { layout: step.file.layout.clone(), start: 0, data };
         let mut decoder = RecordDecoder::new(&self.job.source, step.name, &lines).with_legacy(task.legacy);
 
-        for (index, record) in decoder.by_ref().enumerate() {
+        for index in 0.. {
+            let Some(record) = decoder.next() else { break };
             let processed = match record.decoded {
-                Decoded::Row(row) => self.process_row(row, task, progress),
+                Decoded::Row(mut row) => {
+                    decoder.place_row(&mut row, &mut progress.local_times.order);
+                    self.process_row(row, task, progress)
+                }
                 Decoded::Bad(error) => Err(decode_error(error)),
                 Decoded::Fatal(error) => return Err(step.fail_at(index, &error)),
                 Decoded::Unreadable(error) => return Err(source_failure(*error)),

@@ -9,6 +9,7 @@ use tepui_proto::stream_status::RecordSample;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::{DeadLetters, OriginalRecord};
+use super::local_times::LocalProgress;
 use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
@@ -20,6 +21,7 @@ use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::files::ParquetFiles;
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
 use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator};
+use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::{CutColumns, Value};
 use crate::operators::watermark::TimeRecorder;
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
@@ -69,6 +71,7 @@ pub(super) struct SlotProgress {
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
     zeroed_columns: BTreeSet<String>,
+    pub(super) local_times: LocalProgress,
     pub(super) groups: Option<GroupTable>,
     /// The event time of the current record, if the aggregation needs it finer than in milliseconds.
     precise_time: Option<i64>,
@@ -123,7 +126,21 @@ impl SlotRunner {
         self.adopt_rules(task);
         self.job.revisions.clone_from(&task.revisions);
 
-        let mut progress = SlotProgress::default();
+        let progress = self.read_in_order(task)?;
+        progress
+            .dead_letters
+            .publish(&self.job, task, self.disk)
+            .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        Ok(progress)
+    }
+
+    /// Processes the ranges of `task`, whose splits continue from `marks`. It writes nothing.
+    pub(super) fn read_ranges(
+        &mut self,
+        task: &SlotTask,
+        marks: LocalMarks,
+    ) -> Result<SlotProgress, SlotFailure> {
+        let mut progress = SlotProgress { local_times: LocalProgress::new(marks), ..SlotProgress::default() };
         progress.dead_letters.late_room = task.max_late_bytes;
         self.pipeline.refresh(&task.tables).map_err(|error| {
             self.awaits_table = matches!(error, LookupError::Pending(_));
@@ -137,11 +154,13 @@ impl SlotRunner {
         for (index, range) in task.ranges.iter().enumerate() {
             let head = task.heads.get(index).copied().flatten();
             let point = task.access_points.iter().find(|(of, _)| *of == index).map(|(_, point)| point);
+            progress.local_times.begin_range(&range.file);
             let range = &*task.locate(range);
             if self.parquet.covers(&range.file) {
                 self.process_parquet(range, task, &mut progress)?;
                 progress.records += range.records;
                 progress.times.end_run(&task.ranges[index].file);
+                progress.local_times.end_range(&task.ranges[index].file);
                 continue;
             }
 
@@ -161,6 +180,7 @@ impl SlotRunner {
             }
 
             progress.times.end_run(&task.ranges[index].file);
+            progress.local_times.end_range(&task.ranges[index].file);
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
             if matches!(self.reader, RangeReader::Kafka(_)) {
@@ -168,10 +188,6 @@ impl SlotRunner {
             }
         }
 
-        progress
-            .dead_letters
-            .publish(&self.job, task, self.disk)
-            .map_err(|error| SlotFailure::transient(error.to_string()))?;
         progress.absences.tables = self.pipeline.list_table_usage();
         progress.zeroed_columns = self.pipeline.zeroed.take();
         Ok(progress)
@@ -212,6 +228,7 @@ impl SlotRunner {
             bad: progress.bad,
             cut_columns: progress.cut_columns,
             zeroed_columns: progress.zeroed_columns,
+            local_times: progress.local_times.finish(),
             samples: progress.samples,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,

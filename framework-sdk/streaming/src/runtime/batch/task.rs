@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
+use super::local_times::{LocalHistory, LocalOutcome};
 use crate::connectors::source::format::AccessPoint;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
@@ -47,6 +48,9 @@ pub(crate) struct SlotTask {
     /// The version of each lookup table that the job has used last. One that is smaller may be incomplete.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tables: BTreeMap<String, TableSummary>,
+    /// Set if the source has local times, whose meaning can depend on the records before them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) local_history: Option<Box<LocalHistory>>,
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,
@@ -105,6 +109,9 @@ pub(crate) struct SlotResult {
     /// The decimal columns in which rounding has made 0 of another number.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) zeroed_columns: BTreeSet<String>,
+    /// Set if the slot has read local times.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) local_times: Option<Box<LocalOutcome>>,
     pub(crate) max_event_ms: Option<i64>,
     /// Latest event time per partition, for partitioned sources.
     #[serde(default)]

@@ -59,6 +59,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::{Scan, SourceError, SplitEnumerator};
 use crate::language::job::{Input, Job, Rules, Signature};
 use crate::operators::StatefulOperators;
+use crate::runtime::batch::local_times::{self, LocalHistory};
 use crate::runtime::batch::pacing::Pacer;
 use crate::runtime::batch::schedule::has_frequent_batches;
 use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
@@ -501,6 +502,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.withholds_rows = self.setup.job.writes_final_rows();
         self.count_kept_records(plan.batch, results, &mut extension.kept_late);
         extension.rewrites_keys = false;
+        local_times::accept(
+            &self.setup.job.source,
+            results,
+            &mut extension.local_marks,
+            self.stalls.problems(),
+        );
 
         // The last batch is published, so its output is no longer read.
         extension.embedded_output = results.iter().filter_map(SlotResult::find_embedded_output).collect();
@@ -579,6 +586,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             legacy: self.extension.legacy,
             rules: self.extension.rules,
             revisions: self.extension.revisions.select(plan.batch),
+            local_history: LocalHistory::select(
+                &self.setup.job.source,
+                &self.extension.local_marks,
+                plan,
+                slot,
+            ),
             moved: BTreeMap::new(),
             tables: self.extension.absences.list_tables(),
             sends_keys: false,

@@ -18,7 +18,8 @@ pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 10] = [
+const SPILLABLE: [&str; 11] = [
+    "/local_marks",
     "/committed/position",
     "/plan/slots",
     "/plan/after",

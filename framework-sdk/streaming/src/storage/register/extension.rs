@@ -11,6 +11,7 @@ use super::{
     Absences, DriftFinding, DropWindow, EndOffsets, LateAccount, PlanStamp, Register, WaitingOutput,
 };
 use crate::language::job::{Input, Job, Revisions, Rules, Signature};
+use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::CutColumns;
 use crate::operators::watermark::WatermarkTracker;
 use crate::storage::FileRef;
@@ -98,6 +99,9 @@ pub(crate) struct RegisterExtension {
     /// The last request to realign the sink that a driver has accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) realignment: Option<u64>,
+    /// The last time of each split that is near an hour which its zone repeats.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) local_marks: LocalMarks,
     /// The columns of which any batch has cut digits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cut_columns: CutColumns,

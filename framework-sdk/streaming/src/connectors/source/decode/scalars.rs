@@ -104,6 +104,7 @@ impl FieldParser<'_> {
         let mut ms = time.seconds * 1000 + i64::from(time.nanos / 1_000_000);
         if !time.is_utc {
             ms = self.time_parsers[index].zone.as_ref()?.to_utc_ms(ms);
+            self.note_local_time(index, ms, |_| false);
         }
         self.cut_time(index, PreciseTime { ms, nanos: time.nanos % 1_000_000 })
     }

@@ -57,6 +57,7 @@ impl FieldParser<'_> {
         text: &str,
     ) -> Result<Option<Value>, Box<DecodeError>> {
         self.check_epoch_unit(index, time.ms, || truncate(text))?;
+        self.note_local_time(index, time.ms, |parser| parser.is_epoch() || parser.parse(text).is_some());
         Ok(self.cut_time(index, time))
     }
 
@@ -124,6 +125,7 @@ impl FieldParser<'_> {
         if time.nanos != 0 {
             self.has_cut_digits[index].set(true);
         }
+        self.note_local_time(index, time.ms, |parser| parser.convert_precise(value).is_some());
         self.check_epoch_unit(index, time.ms, text)
     }
 }

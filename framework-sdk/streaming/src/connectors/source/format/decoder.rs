@@ -18,6 +18,7 @@ use super::totals;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::language::job::{FileFormat, Source};
+use crate::language::time::repeated_hour::LocalOrder;
 use crate::language::value::{CutColumns, Type, Value};
 use crate::storage::register::{DriftFinding, MemberTally};
 
@@ -129,6 +130,12 @@ impl<'a> RecordDecoder<'a> {
     #[inline]
     pub(crate) fn recycle(&mut self, values: Vec<Value>) {
         self.spare = values;
+    }
+
+    /// See [`FieldParser::place_row`].
+    #[inline]
+    pub(crate) fn place_row(&self, row: &mut Row, order: &mut LocalOrder) {
+        self.parser.place_row(row, order);
     }
 
     /// See [`FieldParser::merge_cut`].

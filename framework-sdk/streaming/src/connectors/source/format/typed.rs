@@ -9,6 +9,7 @@ use super::layout::{ColumnOrigin, Layout};
 use crate::connectors::parquet::{DenseValues, RowReader};
 use crate::connectors::source::decode::{FieldParser, Row};
 use crate::language::job::Source;
+use crate::language::time::repeated_hour::LocalOrder;
 use crate::language::value::{CutColumns, Value};
 
 /// A key code has 32 bits for the row group, and as many for each column.
@@ -50,14 +51,17 @@ impl<'a> TypedDecoder<'a> {
     }
 
     /// Decodes the rows that `reader` has loaded. The caller may take or change their values. Returns `None` if one of
-    /// them is a bad record.
-    pub(crate) fn decode(&mut self, reader: &RowReader) -> Option<&mut [Row]> {
-        if self.convert(reader).is_none() {
+    /// them is a bad record, or has a local time that occurs twice.
+    pub(crate) fn decode(&mut self, reader: &RowReader, order: &mut LocalOrder) -> Option<&mut [Row]> {
+        if self.convert(reader).is_none() || self.parser.has_repeated_times() {
             // It may have noted cut digits in a bad record.
             self.parser = FieldParser::new(self.source).with_legacy(self.legacy);
             return None;
         }
-        Some(&mut self.rows[..reader.digests().count()])
+
+        let rows = &mut self.rows[..reader.digests().count()];
+        rows.iter_mut().for_each(|row| self.parser.place_row(row, order));
+        Some(rows)
     }
 
     /// Returns a code for each loaded row. Rows of this file with equal codes have equal values in the columns `keys`.

@@ -21,6 +21,7 @@ use super::receiver::{Protocol, Receiver};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type};
+use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 const DEFAULT_MAX_LAG: Duration = Duration::from_secs(3600);
@@ -138,6 +139,25 @@ impl Source {
             drift: None,
             members: MemberRules::default(),
         }
+    }
+
+    /// Returns the index and the zone of the column by whose local times the records are presumed to be ordered: the
+    /// event time, or else the first time with a zone. A row of a change stream must keep its values, so it has none.
+    pub(crate) fn find_local_clock(&self) -> Option<(usize, Zone)> {
+        if matches!(&self.input, Input::Kafka(topic) if topic.decoding.debezium.is_some()) {
+            return None;
+        }
+
+        let is_candidate = |column: &Column| match &self.event_time {
+            Some(time) => time.column == column.name && column.kind != Type::Date,
+            None => column.kind.is_time(),
+        };
+        self.columns.iter().enumerate().filter(|(_, column)| is_candidate(column)).find_map(
+            |(index, column)| {
+                let zone = self.notation.time_parser(&column.name).zone.filter(|zone| !zone.is_utc())?;
+                Some((index, zone))
+            },
+        )
     }
 
     /// Returns the paths in this section, each with its key.

@@ -397,6 +397,7 @@ mod tests {
             absences: Box::default(),
             cut_columns: Default::default(),
             zeroed_columns: Default::default(),
+            local_times: None,
             drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),
