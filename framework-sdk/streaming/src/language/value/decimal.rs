@@ -126,7 +126,7 @@ pub(crate) fn parse_size(name: &str) -> Option<(u8, u8)> {
     let precision: u8 = precision.trim().parse().ok()?;
     let scale: u8 = scale.trim().parse().ok()?;
 
-    let is_valid = (1..=MAX_PRECISION).contains(&precision.into()) && u32::from(scale) <= MAX_SCALE;
+    let is_valid = (1..=MAX_PRECISION).contains(&u32::from(precision)) && u32::from(scale) <= MAX_SCALE;
     (is_valid && scale <= precision).then_some((precision, scale))
 }
 

@@ -2,6 +2,8 @@
 
 mod postgres;
 mod reference;
+mod scales;
+mod zones;
 
 use proptest::prelude::*;
 
@@ -61,7 +63,11 @@ fn apply(job: &Job, mut row: Vec<Value>) -> Result<Vec<Vec<Value>>, String> {
 
 /// Returns the rows of [`RECORD`] as text, or the error.
 fn run(job: Result<Job, String>) -> String {
-    let row = RECORD.iter().map(|(_, kind, text)| kind.parse(text).unwrap()).collect();
+    run_on(job, &RECORD)
+}
+
+fn run_on(job: Result<Job, String>, record: &[Field<'_>]) -> String {
+    let row = record.iter().map(|(_, kind, text)| kind.parse(text).unwrap()).collect();
     let write = |row: &Vec<Value>| {
         let texts = row.iter().map(|value| if value.is_null() { "null".into() } else { value.to_text() });
         texts.collect::<Vec<_>>().join(" | ")
@@ -78,9 +84,14 @@ fn to_statement(text: &str) -> String {
 
 /// Checks the rows of statements. A result that starts with `!` is a part of the error.
 fn assert_rows(rules: Rules, cases: &[(&str, &str)]) {
+    assert_results(cases, |sql| run(parse_sql(sql, &RECORD).map(|job| job.with_rules(rules))));
+}
+
+/// Like [`assert_rows`], with any way to run a statement.
+fn assert_results(cases: &[(&str, &str)], run: impl Fn(&str) -> String) {
     let differences = cases.iter().filter_map(|(sql, expected)| {
         let sql = to_statement(sql);
-        let found = run(parse_sql(&sql, &RECORD).map(|job| job.with_rules(rules)));
+        let found = run(&sql);
         let is_right = match expected.strip_prefix('!') {
             Some(part) => found.starts_with("error: ") && found.contains(part),
             None => found == *expected,
@@ -93,7 +104,7 @@ fn assert_rows(rules: Rules, cases: &[(&str, &str)]) {
 
 #[test]
 fn every_example_has_its_result() {
-    assert_rows(Rules::V3, &list_functions().map(|function| function.example).collect::<Vec<_>>());
+    assert_rows(Rules::default(), &list_functions().map(|function| function.example).collect::<Vec<_>>());
 }
 
 /// Expressions that the releases accept, with their results then and now.
@@ -134,8 +145,8 @@ const KEPT: [(&str, &str, &str); 19] = [
         "only milliseconds",
     ),
     ("('2024-03-01T10:00:00' || '.9999Z')::timestamp(3)", "2024-03-01T10:00:00.999Z", ""),
-    ("round(rate / 365, 10)", "0.000096", "six places"),
-    ("CAST(rate / 365 AS DECIMAL(38,10))", "0.000096", "six places"),
+    ("round(rate / 365, 10)", "0.000096", ""),
+    ("CAST(rate / 365 AS DECIMAL(38,10))", "0.000096", ""),
     ("nullif(balance, 0.00000001)", "2500000", ""),
     ("CAST(balance * 0 + 12345678901.234567e0 AS DECIMAL)", "12345678901.234568", ""),
     ("TRY_CAST(rate * 100 AS BIGINT)", "null", ""),
@@ -158,7 +169,7 @@ fn documented_results_of_the_releases_stay_and_get_a_warning() {
         assert_eq!(warnings.len(), usize::from(!part.is_empty()), "{sql}: {warnings:?}");
         assert!(warnings.iter().all(|warning| warning.contains(part)), "{sql}: {warnings:?}");
     }
-    assert_eq!(list_differences("SELECT round(avg(rate), 8) FROM source").len(), 1);
+    assert_eq!(list_differences("SELECT round(avg(rate), 19) FROM source").len(), 1);
 }
 
 #[test]
@@ -173,7 +184,7 @@ fn the_advice_of_a_warning_gives_its_result_without_one() {
         ("to_time(1709287200.000001)", "2024-03-01T10:00:00Z"),
         ("round(rate / 365, 10)::double precision", "9.58904e-5"),
     ];
-    assert_rows(Rules::V3, &advised);
+    assert_rows(Rules::default(), &advised);
     for (sql, _) in advised {
         assert_eq!(list_differences(sql), [""; 0], "{sql}");
     }
@@ -229,9 +240,10 @@ fn released_statements_keep_their_hash() {
 #[test]
 fn only_a_stored_number_is_rounded_or_out_of_range() {
     assert_rows(
-        Rules::V3,
+        Rules::default(),
         &[
-            ("bytes * 1000.0", "!a decimal has 12 digits before the point"),
+            ("bytes * 1000.0", "3221225472000"),
+            ("bytes * 1000.0 * bytes", "!a decimal has 20 digits before the point"),
             ("CAST(bytes * 1000.0 AS BIGINT)", "3221225472000"),
             ("bytes * bytes * 4", "!out of range"),
             ("rate * 0.00000001", "3.5e-10"),
@@ -246,7 +258,7 @@ fn only_a_stored_number_is_rounded_or_out_of_range() {
             ("CAST(balance + 0 AS DECIMAL(8,2))", "!out of range for decimal(8,2)"),
             ("SELECT big / 1000 AS x FROM (SELECT bytes * 1000.0 AS big FROM source) t", "3221225472"),
             (
-                "SELECT big, big / 1000 AS x FROM (SELECT bytes * 1000.0 AS big FROM source) t",
+                "SELECT big, big / 1000 AS x FROM (SELECT bytes * 1000.0 * bytes AS big FROM source) t",
                 "!column `big`",
             ),
             (
@@ -270,7 +282,7 @@ fn an_aggregation_gets_the_digits_of_a_quotient() {
 #[test]
 fn dates_and_times_convert_and_subtract() {
     assert_rows(
-        Rules::V3,
+        Rules::default(),
         &[
             ("t::date <> done::date", "true"),
             ("CAST(extract(epoch FROM done - t) AS BIGINT)", "3600"),
@@ -294,7 +306,7 @@ fn dates_and_times_convert_and_subtract() {
 #[test]
 fn arrays_are_unnested() {
     assert_rows(
-        Rules::V3,
+        Rules::default(),
         &[
             ("SELECT s, unnest(j -> 'tags') AS tag FROM source", "a_b | a; a_b | null; a_b | b"),
             (
@@ -413,7 +425,7 @@ fn elements_that_are_ordered_as_text_or_counted_from_zero_get_a_warning() {
 #[test]
 fn the_listed_differences_from_duckdb_hold() {
     assert_rows(
-        Rules::V3,
+        Rules::default(),
         &[
             ("SELECT a[1] AS x, a[-1] AS y FROM (SELECT j -> 'tags' AS a FROM source) t", "null | \"b\""),
             ("strftime(t, '%f %6f')", "5 500000"),
@@ -425,7 +437,7 @@ fn the_listed_differences_from_duckdb_hold() {
 #[test]
 fn mistakes_and_large_results_are_errors() {
     assert_rows(
-        Rules::V3,
+        Rules::default(),
         &[
             ("greatst(1, 2)", "!did you mean `greatest`?"),
             ("date_diff('day', t, done)", "!`b::date - a::date` gives days"),
@@ -504,4 +516,46 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn habits_from_other_dialects_get_a_warning() {
+    for (sql, part) in [
+        ("SELECT j ->> '$.tags' AS x FROM source", "not a path"),
+        (
+            "SELECT (b - a) / 3600 AS x FROM (SELECT date_part('epoch', t) a, date_part('epoch', done) b FROM source) s",
+            "quotient is truncated",
+        ),
+        ("SELECT max(extract(hour FROM t)) / 2 AS x FROM source", "quotient is truncated"),
+    ] {
+        let warnings = parse_sql(sql, &RECORD).unwrap().expression_warnings().concat();
+        assert!(warnings.contains(part), "{sql}: {warnings}");
+    }
+}
+
+#[test]
+fn clauses_of_flink_are_refused_by_name() {
+    assert_rows(
+        Rules::default(),
+        &[
+            (
+                "SELECT s FROM source JOIN r FOR SYSTEM_TIME AS OF t AS q ON s = q.s",
+                "!temporal joins are not supported",
+            ),
+            (
+                "SELECT * FROM source MATCH_RECOGNIZE (ORDER BY t PATTERN (A+) DEFINE A AS rate > 0)",
+                "!patterns over rows",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn every_column_of_a_wide_table_can_be_computed() {
+    let select = |count: usize| {
+        let items: Vec<String> = (0..count).map(|index| format!("trim(s) AS c{index}")).collect();
+        run(parse_sql(&format!("SELECT {} FROM source", items.join(", ")), &RECORD))
+    };
+    assert_eq!(select(256), ["a_b"; 256].join(" | "));
+    assert!(select(300).contains("more than 288 computed columns"));
 }

@@ -89,8 +89,11 @@ impl Parser<'_> {
                 *time = self.to_written(take(time));
                 None
             }
-            ("coalesce" | "nullif" | "greatest" | "least" | "IS DISTINCT FROM", terms)
-            | ("if", [_, terms @ ..]) => {
+            ("if", [_, results @ ..]) => {
+                self.align(results)?;
+                None
+            }
+            ("coalesce" | "nullif" | "greatest" | "least" | "IS DISTINCT FROM", terms) => {
                 self.align(terms)?;
                 None
             }

@@ -1,6 +1,7 @@
 //! Tests of changed job files and of stored rules: by resubmission, by savepoint and in a local run.
 
 mod hazards;
+mod results;
 mod stored_formats;
 
 use std::fs;

@@ -1,0 +1,76 @@
+//! Tests of decimals with a declared scale, and of numbers that are too small for their column.
+
+use super::{Field, assert_results, parse_sql, run_on, to_statement};
+use crate::language::job::Rules;
+use crate::language::value::Type;
+use crate::operators::Pipeline;
+
+const RECORD: [Field<'static>; 6] = [
+    ("coins", Type::Decimal8, "0.00000003"),
+    ("price", Type::Decimal2, "123456789012345678901234.56"),
+    ("ms", Type::Int, "1709287200250"),
+    ("s", Type::Text, "0.00012345"),
+    ("f", Type::Float, "1e-9"),
+    ("j", Type::Json, "[1e-8]"),
+];
+
+#[test]
+fn an_operand_with_a_scale_keeps_all_places_under_any_rules() {
+    let cases = [
+        ("-coins", "-0.00000003"),
+        ("coins * price", "3703703670370370.3670370368"),
+        ("coins / 7", "0.000000004285714286"),
+        ("coalesce(coins, 1)", "0.00000003"),
+        ("coins::numeric", "0.00000003"),
+        ("price::decimal(30,1)", "123456789012345678901234.6"),
+        ("coins::bigint", "0"),
+        ("coins::double precision", "3e-8"),
+        ("coins > 0 AND coins < price AND coins > f AND coins = 0.00000003 AND coins > 0.000000029", "true"),
+        ("price * price", "!out of range for decimal(38,4)"),
+    ];
+    for rules in [Rules::V2, Rules::V3, Rules::V4] {
+        assert_results(&cases, |sql| {
+            run_on(parse_sql(sql, &RECORD).map(|job| job.with_rules(rules)), &RECORD)
+        });
+    }
+}
+
+#[test]
+fn only_a_new_job_gets_the_places_that_it_asks_for() {
+    for (sql, old, new) in [
+        ("s::decimal(18,8)", "0.000123", "0.00012345"),
+        ("s::decimal(38,10)", "0.000123", "0.00012345"),
+        ("TRY_CAST(s AS DECIMAL(38,10))", "null", "0.00012345"),
+        ("round(1.0 / 3, 8)", "0.333333", "0.33333333"),
+        ("3 * 0.15 / 1000000", "0", "0.00000045"),
+        ("SELECT x FROM source, unnest(j) t(x DECIMAL(18,8))", "0", "0.00000001"),
+        ("ms * 1.0", "1709287200250", "1709287200250"),
+        ("ms * 1000000.0", "1709287200250000000", "1709287200250000000"),
+    ] {
+        let job = parse_sql(&to_statement(sql), &RECORD).unwrap();
+        let running = job.with_rules(Rules::V3);
+        assert_eq!(running.list_missing_corrections().len(), usize::from(old != new), "{sql}");
+        assert_eq!([running, job].map(|job| run_on(Ok(job), &RECORD)), [old, new], "{sql}");
+    }
+}
+
+#[test]
+fn a_number_that_becomes_zero_is_reported_unless_that_was_asked_for() {
+    for (sql, is_reported) in [
+        ("1.0 / ms", true),
+        ("coins / ms", true),
+        ("f::decimal", true),
+        ("TRY_CAST(f AS DECIMAL)", true),
+        ("SELECT x FROM source, unnest(j) t(x DECIMAL)", true),
+        ("SELECT x FROM (SELECT 1.0 / ms AS x FROM source) t WHERE x > 0", true),
+        ("SELECT x * 1000000000 AS y FROM (SELECT 1.0 / ms AS x FROM source) t", false),
+        ("round(1.0 / ms, 6)", false),
+        ("f::decimal(10,2)", false),
+        ("coins - coins", false),
+    ] {
+        let pipeline = Pipeline::new(&parse_sql(&to_statement(sql), &RECORD).unwrap());
+        let mut row: Vec<_> = RECORD.iter().map(|(_, kind, text)| kind.parse(text).unwrap()).collect();
+        pipeline.apply(&mut row, &mut Vec::new()).unwrap();
+        assert_eq!(pipeline.zeroed.take().len(), usize::from(is_reported), "{sql}");
+    }
+}
