@@ -6,6 +6,8 @@
 
 mod kafka;
 mod minio;
+#[cfg(test)]
+pub(crate) mod mock_s3;
 mod postgres;
 #[cfg(test)]
 pub(crate) mod registry;

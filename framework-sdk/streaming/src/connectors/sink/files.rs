@@ -198,31 +198,17 @@ impl FileSink {
     /// If the file system supports neither hard links nor renaming without replacing, or S3 no conditional writes.
     pub(crate) fn check_publishable(&self, generation: u64) -> Result<(), FileFault> {
         let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
-        self.disk.write_new(&self.staging, &staged, b"")?;
         if let Storage::Bucket(bucket) = &self.root.storage {
-            return self.check_conditional_writes(bucket, staged);
+            let checked = bucket.check_guarantees(&self.staging.path, staged);
+            return checked.map_err(FileFault::io("publish files in", &self.root.path));
         }
 
+        self.disk.write_new(&self.staging, &staged, b"")?;
         let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
         let linked = self.disk.link_new(&staged, &published);
         crate::storage::remove_if_present(&staged)?;
         linked.map_err(FileFault::io("publish files in", &self.root.path))?;
         crate::storage::remove_if_present(&published)
-    }
-
-    /// Tries to replace `name`, an empty staged file, and removes it.
-    fn check_conditional_writes(&self, bucket: &Bucket, name: String) -> Result<(), FileFault> {
-        let path = self.staging.path.join(&name);
-        bucket.put_if_absent(&path, b"replaced").map_err(FileFault::io("write", &path))?;
-        let is_replaced = self.staging.length(&name)? > 0;
-        self.staging.remove(&[name])?;
-
-        if is_replaced {
-            let reason = "the server ignores `If-None-Match`; use one that supports conditional writes";
-            let error = io::Error::new(io::ErrorKind::Unsupported, reason);
-            return Err(FileFault::io("publish files in", &self.root.path)(error));
-        }
-        Ok(())
     }
 
     /// Publishes one file of a committed batch. Idempotent.
@@ -286,6 +272,8 @@ impl FileSink {
                 Err(error) if error.is_absent() => {
                     return Err(FileFault::Lost { path: target, root: self.root.path.clone() });
                 }
+                // It was verified before its staged object was removed.
+                Err(error) if error.is_final() && matches!(bucket.is_archived(&target), Ok(true)) => {}
                 verified => verified?,
             },
         }

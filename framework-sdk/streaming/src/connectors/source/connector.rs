@@ -60,6 +60,9 @@ impl SplitEnumerator {
             Self::Received(logs) => logs.scan(position, limits, stalls.problems()).await,
         }?;
 
+        if let Self::Files(Some(files)) = self {
+            files.report_slow_rename(stalls.problems());
+        }
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
     }

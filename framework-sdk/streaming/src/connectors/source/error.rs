@@ -64,10 +64,11 @@ impl SourceError {
     /// Returns whether a retry, later or on another host, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            // Data that fails to decompress will fail everywhere.
-            Self::Io { source, .. } => {
-                !matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
-            }
+            // Data that fails to decompress, or that S3 cannot serve, will fail everywhere.
+            Self::Io { source, .. } => !matches!(
+                source.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+            ),
             Self::Kafka(error) => error.transient,
             _ => false,
         }

@@ -161,6 +161,8 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
 fn is_unavailable(source: &Source, error: &SourceError) -> bool {
     match error {
         SourceError::Io { source: cause, .. } if cause.kind() == ErrorKind::UnexpectedEof => !source.finite,
+        // The job may skip an archived object, or have read it already.
+        SourceError::Io { source: cause, .. } if cause.kind() == ErrorKind::Unsupported => true,
         _ => error.is_transient(),
     }
 }

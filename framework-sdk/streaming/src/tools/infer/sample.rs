@@ -119,7 +119,7 @@ pub(super) fn read_sample(
 
     if let Some(bucket) = &dir.bucket {
         sample.keys.extend(
-            bucket.config.server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
+            bucket.client().server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
         );
         sample
             .keys

@@ -270,10 +270,12 @@ fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
     }
 
     for (path, bucket) in job.file_buckets() {
-        bucket
-            .client()
-            .check_access(path)
-            .map_err(|failure| FileFault::io("access", path)(io::Error::other(failure.message)))?;
+        // The run waits for a busy server, as it does later.
+        if let Err(failure) = bucket.client().check_access(path)
+            && !failure.is_busy
+        {
+            return Err(FileFault::io("access", path)(io::Error::other(failure.message)).into());
+        }
     }
     RunDir::lock(job)
 }

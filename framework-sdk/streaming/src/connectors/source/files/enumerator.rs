@@ -15,12 +15,13 @@ use tepui_std_ext::clock::since_unix_epoch;
 use tepui_std_ext::sync::get_unshared;
 
 use super::access_points::AccessPoints;
+use super::archive::ArchivedObjects;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
 use super::lake;
 use super::listing::{self, Listing, SkippedFiles};
-use super::objects::RenameDetector;
+use super::objects::{RenameDetector, find_slow_rename};
 use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::parquet_ranges::ParquetFiles;
 use super::reader::MAX_OPEN_FILES;
@@ -33,6 +34,7 @@ use crate::storage::file_index::{
     FileSelection, FileStamp, Fingerprint, IndexSnapshot, ReadContent, TrackedFile,
 };
 use crate::storage::position::Position;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::{Disk, FileFault, StorageLocation};
 
 /// Maximum number of files per batch.
@@ -49,6 +51,8 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETAINED_BYTES: u64 = 6 << 20;
 /// Of the rest it keeps one checksum for each block of about this size.
 const BLOCK_BYTES: u64 = 256 << 10;
+
+const OBJECT_READ_TWICE: ProblemKind = ProblemKind("object_read_twice");
 
 /// The next records of one file.
 struct FileScan {
@@ -71,6 +75,9 @@ pub(crate) struct FileEnumerator {
     needs_migration: bool,
     verifier: ContentVerifier,
     renames: RenameDetector,
+    /// Both names of an object that was read twice, until that is reported.
+    slow_rename: Option<(String, String)>,
+    archived: ArchivedObjects,
     backlog: Backlog,
     skipped: SkippedFiles,
     listed_files: u64,
@@ -104,6 +111,8 @@ impl FileEnumerator {
             needs_migration: false,
             verifier: ContentVerifier::default(),
             renames: RenameDetector::default(),
+            slow_rename: None,
+            archived: ArchivedObjects::default(),
             backlog: Backlog::new(if aligns_splits(job) {
                 BacklogMode::Aligned
             } else {
@@ -165,7 +174,16 @@ impl FileEnumerator {
 
     /// Returns the number of files and subdirectories that the last listing skipped.
     pub(crate) fn skipped_files(&self) -> u64 {
-        self.skipped.count
+        self.skipped.count + self.archived.count()
+    }
+
+    pub(crate) fn report_slow_rename(&mut self, problems: &ProblemTracker) {
+        let Some((old, new)) = self.slow_rename.take() else { return };
+        let message =
+            format!("{old} seems to have been renamed to {new}, and the job has read it under both names");
+        let remedy = "upload objects under their final names or under names that start with `_`; correct the output, \
+                      and dismiss this problem";
+        problems.raise(OBJECT_READ_TWICE, &message, remedy);
     }
 
     /// Returns the number of input files in whole thousands, so that a change is rarely worth a write.
@@ -181,6 +199,7 @@ impl FileEnumerator {
             let skipped = self.skipped.describe();
             notes.push(format!("skipped {skipped} in the source directory{}", format.unwrap_or_default()));
         }
+        notes.extend(self.archived.describe());
         if self.is_prefix_unused {
             notes.push(format!("there are no objects under {} yet", self.dir.path.display()));
         }
@@ -232,9 +251,15 @@ impl FileEnumerator {
             && let Some(mut file) = self.backlog.pop()
         {
             let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
-            let Some(FileScan { chunk, entry, bytes }) =
-                self.try_read(&file.name, file.loaded.take(), left, retained_bytes, now)?
-            else {
+            let read = match self.try_read(&file.name, file.loaded.take(), left, retained_bytes, now) {
+                Ok(read) => read,
+                Err(error) => {
+                    let find_id = |name: &str| Some(self.index.get(name)?.stamp.id);
+                    self.archived.skip_after(error, &self.dir, find_id, now)?;
+                    continue;
+                }
+            };
+            let Some(FileScan { chunk, entry, bytes }) = read else {
                 is_complete = false;
                 self.backlog.defer(file);
                 continue;
@@ -292,7 +317,7 @@ impl FileEnumerator {
 
         let started = Instant::now();
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
-        let listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
+        let mut listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
         let listing_time = started.elapsed();
         self.check_ancestors(&listing, now)?;
 
@@ -304,17 +329,42 @@ impl FileEnumerator {
             listing.ensure_readable(&self.dir)?;
         }
 
+        if self.dir.bucket.is_some() {
+            self.slow_rename =
+                self.slow_rename.take().or_else(|| find_slow_rename(&self.index, &listing, now));
+            // Objects are complete, so their rest has no record that would be worth a restore.
+            self.unterminated.retain(|name| !listing.tiers.contains_key(name));
+        }
+        loop {
+            self.archived.screen(&self.dir, &mut listing, &self.index, now)?;
+            let Err(error) = self.reconcile(&listing, position, now) else { break };
+            self.archived.skip_after(error, &self.dir, |name| Some(listing.stamp(name)?.id), now)?;
+        }
+
+        let mut unread: Vec<_> = self
+            .index
+            .present()
+            .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
+            .filter(|(name, _)| !self.archived.contains(name))
+            .collect();
+        unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
+        self.backlog
+            .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
+
+        let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
+        self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
+        Ok(self.postponed.is_none())
+    }
+
+    fn reconcile(
+        &mut self,
+        listing: &Listing,
+        position: &Position,
+        now: SystemTime,
+    ) -> Result<(), SourceError> {
         let Self { source, index, verifier, renames, .. } = self;
-        let mut reconciler = Reconciler {
-            source,
-            dir: &self.dir,
-            index,
-            verifier,
-            renames,
-            listing: &listing,
-            now,
-            postponed: None,
-        };
+        let mut reconciler =
+            Reconciler { source, dir: &self.dir, index, verifier, renames, listing, now, postponed: None };
         let migrates = self.needs_migration;
         if migrates {
             reconciler.migrate(position)?;
@@ -325,19 +375,7 @@ impl FileEnumerator {
         if migrates {
             self.find_unterminated();
         }
-
-        let mut unread: Vec<_> = self
-            .index
-            .present()
-            .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
-            .collect();
-        unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
-        self.backlog
-            .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
-
-        let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
-        self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
-        Ok(self.postponed.is_none())
+        Ok(())
     }
 
     fn check_ancestors(&mut self, listing: &Listing, now: SystemTime) -> Result<(), SourceError> {
@@ -526,8 +564,10 @@ impl FileEnumerator {
         let others = || position.iter().filter(|(name, _)| !scanned.contains(name));
         // A postponed file may continue one that is gone, which holds the watermark meanwhile.
         let may_return = self.postponed.is_some() && self.backlog.mode == BacklogMode::Aligned;
-        let renamed = others()
-            .filter(|(name, at)| !at.done && self.index.get(name).map_or(!may_return, |file| file.done));
+        let has_left = |name: &str| {
+            self.archived.contains(name) || self.index.get(name).map_or(!may_return, |file| file.done)
+        };
+        let renamed = others().filter(|(name, at)| !at.done && has_left(name));
         let excess =
             others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
 

@@ -1,7 +1,7 @@
 //! Listing of a source directory: which files are input, which are skipped, and in which order they are read.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -16,6 +16,7 @@ use super::objects::list_objects;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
 use crate::language::job::{Directory, FileFormat};
+use crate::storage::backends::bucket::StorageTier;
 use crate::storage::file_index::{FileSelection, FileStamp};
 
 /// Maximum number of input files of a source.
@@ -174,6 +175,8 @@ pub(super) struct Listing {
     /// The number of keys that S3 returned, including those that are not input.
     pub(super) listed_keys: usize,
     pub(super) tables: ListedTables,
+    /// The objects that may be archived.
+    pub(super) tiers: BTreeMap<String, StorageTier>,
 }
 
 impl Listing {
@@ -362,5 +365,10 @@ pub(crate) fn select_files(dir: &Directory) -> Result<Vec<String>, SourceError> 
     let listing = list(dir, &mut FileSelection::new(dir), &[], SystemTime::now())?;
     lake::check_ancestors(dir, &listing)?;
     listing.ensure_readable(dir)?;
-    Ok(listing.files.into_iter().map(|(name, _)| name).collect())
+
+    // The callers take samples, for which an archived object is the last resort.
+    let is_cold =
+        |name: &String| matches!(listing.tiers.get(name), Some(StorageTier::Cold | StorageTier::Archived));
+    let (cold, online): (Vec<_>, Vec<_>) = listing.files.into_iter().map(|(name, _)| name).partition(is_cold);
+    Ok(if online.is_empty() { cold } else { online })
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! listing.rs      directory listing, and the selection of input files
 //! objects.rs      the same for a prefix in S3, and the identity of objects
+//! archive.rs      objects that must be restored before they can be read
 //! lake.rs         recognizes Delta Lake, Iceberg and Hudi tables, which are refused
 //! fingerprint.rs  checksums of the content that has been read
 //! index.rs        the file index: what is known of each file, and its storage
@@ -19,6 +20,7 @@
 //! ```
 
 mod access_points;
+mod archive;
 mod backlog;
 mod columns_changed;
 mod enumerator;
@@ -36,6 +38,7 @@ mod relocate;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use archive::has_archived;
 pub(crate) use columns_changed::{convert_index, find_selection_conflict};
 pub(crate) use enumerator::FileEnumerator;
 pub(crate) use lake::{find_lake_table, is_table_error};

@@ -18,14 +18,16 @@ use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::partition_values;
 use crate::language::job::{Directory, Source, is_valid_segment};
 use crate::storage::Bucket;
-use crate::storage::backends::bucket::{ListedObject, PageStart};
-use crate::storage::file_index::{FileSelection, FileStamp, Fingerprint};
+use crate::storage::backends::bucket::{ListedObject, PageStart, StorageTier};
+use crate::storage::file_index::{FileSelection, FileStamp, Fingerprint, TrackedFile};
 
 /// Hadoop's older clients mark a directory with an empty object that has this suffix.
 const HADOOP_MARKER_SUFFIX: &str = "_$folder$"; // released
 /// An older object is not the target of a rename in progress. Its date comes from the server's clock, and may be the
 /// start of a long copy.
 const MAX_COPY_AGE: Duration = Duration::from_secs(86_400);
+/// An original that outlives its copy by more than this was not renamed.
+const MAX_RENAME_TIME: Duration = Duration::from_secs(3600);
 
 /// Returns what stands for the inode number of an object. It is stored in the file index.
 pub(super) fn object_id(name: &str, etag: &str) -> u64 {
@@ -43,15 +45,29 @@ pub(super) fn list_objects(
     outputs: &[&Path],
 ) -> Result<Listing, SourceError> {
     let root_name = dir.path.display().to_string();
-    let listing = Listing { is_prefix_unused: true, ..Listing::default() };
-    let mut selector = ObjectSelector { dir, selection, outputs, listing, excluded: None };
+    let new_selector = || {
+        let listing = Listing { is_prefix_unused: true, ..Listing::default() };
+        ObjectSelector { dir, selection, outputs, listing, excluded: None }
+    };
+    let mut selector = new_selector();
 
     let mut next = Some(PageStart::First);
-    let mut jumped_over = None;
+    let mut jumped_over: Option<String> = None;
+    let mut last_name = String::new();
+    let mut is_sorted = true;
     while let Some(start) = next {
         let page = bucket.list_page(&dir.path, start).map_err(SourceError::io(&root_name))?;
         for object in page.objects {
+            is_sorted &= last_name <= object.name;
+            last_name.clone_from(&object.name);
             selector.add(object);
+        }
+
+        // If the server lists keys in another order, a jump may have skipped or repeated any of them.
+        if !is_sorted && jumped_over.take().is_some() {
+            selector = new_selector();
+            next = Some(PageStart::First);
+            continue;
         }
         if selector.listing.files.len() > MAX_FILES {
             return Err(SourceError::TooManyFiles { folder: root_name, limit: MAX_FILES }); // released
@@ -59,7 +75,7 @@ pub(super) fn list_objects(
 
         next = page.next;
         // Only forward, so that the listing ends even if a jump has no effect.
-        if next.is_some() && selector.excluded > jumped_over {
+        if is_sorted && next.is_some() && selector.excluded > jumped_over {
             jumped_over.clone_from(&selector.excluded);
             next = selector.excluded.clone().map(PageStart::AfterDirectory);
         }
@@ -113,6 +129,9 @@ impl ObjectSelector<'_> {
             let id = object_id(&object.name, &object.etag);
             let stamp =
                 FileStamp { id, size: object.size, changed_ns: object.modified_ns, provisional: false };
+            if object.tier != StorageTier::Online {
+                self.listing.tiers.insert(object.name.clone(), object.tier);
+            }
             self.listing.files.push((object.name, stamp));
         } else {
             self.listing.skipped.add(object.name);
@@ -196,6 +215,32 @@ impl RenameDetector {
     }
 }
 
+/// Returns an object that `listing` no longer has and a recent copy of it, if the job has begun to read both.
+pub(super) fn find_slow_rename(
+    index: &FileIndex,
+    listing: &Listing,
+    now: SystemTime,
+) -> Option<(String, String)> {
+    let identify = |name: &str, entry: &TrackedFile| {
+        Some((entry.stamp.size, entry.content?.opening, partition_values(name)))
+    };
+    let deleted: BTreeMap<_, _> = (index.present())
+        .filter(|(name, _)| listing.stamp(name).is_none())
+        .filter_map(|(name, entry)| Some((identify(name, entry)?, (name, entry))))
+        .collect();
+    if deleted.is_empty() {
+        return None;
+    }
+
+    let mut recent = index.present().filter(|(_, entry)| entry.stamp.changed_within(MAX_RENAME_TIME, now));
+    recent.find_map(|(name, copy)| {
+        let (old_name, original) = deleted.get(&identify(name, copy)?)?;
+        let differs = copy.done && copy.content?.all != original.content?.all;
+        let is_copy = !differs && listing.stamp(name)?.changed_ns >= original.stamp.changed_ns;
+        is_copy.then(|| ((*old_name).to_owned(), name.to_owned()))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -221,6 +266,7 @@ mod tests {
                 size: 0,
                 etag: String::new(),
                 modified_ns: 0,
+                tier: StorageTier::Online,
             });
         }
         assert!(selector.listing.files.iter().map(|(name, _)| name).eq(["d.csv/a.csv"]));

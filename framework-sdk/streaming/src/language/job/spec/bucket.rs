@@ -82,6 +82,13 @@ pub(crate) struct BucketConfig {
     pub(crate) ca_file: Option<PathBuf>,
     /// Always or never use the host's role. If unset, it is the last resort for Amazon S3.
     pub(crate) instance_role: Option<bool>,
+    /// Requests are not signed.
+    pub(crate) is_anonymous: bool,
+    /// The bucket's name is part of the host name, not of the path.
+    pub(crate) is_virtual_hosted: bool,
+    pub(crate) requester_pays: bool,
+    /// The key with which the server encrypts new objects.
+    pub(crate) kms_key_id: Option<String>,
 }
 
 /// Reads `path`, a directory or an S3 URI, and the keys that go with a URI.
@@ -123,6 +130,7 @@ pub(crate) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as:
         section.report("instance_role", "cannot be combined with `credentials_file` or `credentials_secret`");
     }
 
+    let styles = [("path", false), ("virtual", true)];
     let config = BucketConfig {
         used_as,
         bucket,
@@ -132,8 +140,30 @@ pub(crate) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as:
         has_secret,
         ca_file,
         instance_role,
+        is_anonymous: section.boolean("anonymous", false),
+        is_virtual_hosted: section.choice("addressing_style", &styles, Some(false)),
+        requester_pays: section.boolean("requester_pays", false),
+        kms_key_id: section.optional_text("kms_key_id"),
     };
+    check_request_settings(section, &config);
     BucketAccess { config: Arc::new(config), client: SharedClient::default() }
+}
+
+fn check_request_settings(section: &mut Section<'_>, config: &BucketConfig) {
+    let has_credentials = config.credentials_file.is_some() || config.instance_role == Some(true);
+    if config.is_anonymous && (has_credentials || config.requester_pays || config.kms_key_id.is_some()) {
+        section.report("anonymous", "cannot be combined with credentials, `requester_pays` or `kms_key_id`");
+    }
+
+    if config.is_virtual_hosted && config.endpoint.as_ref().is_some_and(|url| url.domain().is_none()) {
+        section
+            .report("addressing_style", "`virtual` needs an `endpoint` with a host name, not an IP address");
+    }
+
+    let is_key_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_graphic());
+    if !config.kms_key_id.as_deref().is_none_or(is_key_id) {
+        section.report("kms_key_id", "expected the ID, ARN or alias of a key");
+    }
 }
 
 /// Returns whether the client can address a key with this text between two slashes.

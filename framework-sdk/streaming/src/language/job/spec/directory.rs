@@ -62,6 +62,8 @@ pub struct Directory {
     pub bucket: Option<BucketAccess>,
     /// Read the files of a lake table, although its log says that only some of them count.
     pub ignore_table_log: bool,
+    /// Leave archived objects unread, instead of stopping at them.
+    pub skips_archived: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -198,6 +200,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         pattern,
         bucket,
         ignore_table_log: section.boolean("ignore_table_log", false),
+        skips_archived: section.choice("on_archived", &[("fail", false), ("skip", true)], Some(false)),
     }
 }
 

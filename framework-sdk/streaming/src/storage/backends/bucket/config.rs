@@ -1,25 +1,27 @@
-//! S3 connection settings: the job file first, then the standard `AWS_*` variables, then the defaults.
+//! S3 connection settings: the job file first, then the standard `AWS_*` variables, a profile, and the defaults.
 //!
 //! Every request carries the session token of its credentials. The host's role is therefore used only for Amazon S3,
 //! unless the job asks for it.
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
-use object_store::client::{HttpClient, HttpConnector};
-use object_store::{ClientOptions, RetryConfig};
+use object_store::aws::{AmazonS3ConfigKey as Key, AwsCredential};
 use regex::Regex;
 use reqwest::Url;
 use tepui_tls::TrustRoots;
 
 use super::connector::S3Connector;
-use super::root_cause;
-use crate::language::job::{BucketConfig, BucketUse};
+use super::credentials::{CredentialCache, CredentialSource};
+use super::error::BucketError;
+use super::profile::{Profiles, read_keys};
+use super::request::S3Client;
+use crate::language::job::BucketConfig;
 
 /// The host names of Amazon S3. Other names under `amazonaws.com` can belong to any customer.
 const AMAZON_S3_HOSTS: &str = concat!(
@@ -38,7 +40,7 @@ const ROLE_VARIABLES: [(&str, Key); 7] = [
 ];
 
 /// Environment variables that are set and not empty.
-type Environment = BTreeMap<String, String>;
+pub(super) type Environment = BTreeMap<String, String>;
 
 /// Returns the environment of this process. Unit tests get none, so they never use a developer's account.
 pub(super) fn read_environment() -> Environment {
@@ -48,13 +50,17 @@ pub(super) fn read_environment() -> Environment {
         .collect()
 }
 
-/// The client of a bucket, and what listings need besides.
-#[derive(Clone)]
-pub(super) struct S3Client {
-    pub(super) store: AmazonS3,
-    pub(super) http: HttpClient,
-    pub(super) bucket_url: String,
-    pub(super) region: String,
+/// The effective settings of a bucket.
+struct ResolvedConfig {
+    /// `None` for the default of the region.
+    endpoint: Option<Url>,
+    region: String,
+    bucket_url: String,
+    is_amazon: bool,
+    /// `None` for anonymous access.
+    credentials: Option<CredentialSource>,
+    /// The CAs to trust, with the name of their setting.
+    ca_file: Option<(&'static str, PathBuf)>,
 }
 
 /// Why no client can be built. `origin` is a job file key or a variable.
@@ -62,207 +68,235 @@ pub(super) struct S3Client {
 pub(super) enum ConfigError {
     #[error("{origin} ({}): {error}", path.display())]
     Read { origin: &'static str, path: PathBuf, error: io::Error },
-    #[error("{origin} ({}): missing line `{name} = …` in profile `{profile}`", path.display())]
-    MissingCredential { origin: &'static str, path: PathBuf, name: &'static str, profile: String },
+    #[error("{origin} ({}): missing line `{name} = …` in profile `default`", path.display())]
+    MissingCredential { origin: &'static str, path: PathBuf, name: &'static str },
+    #[error("AWS profile `{profile}` in {files}: {reason}")]
+    Profile { profile: String, files: String, reason: String },
     #[error("{origin}: expected {expected}")]
     Invalid { origin: &'static str, expected: &'static str },
     #[error(
         "no S3 credentials: set `credentials_secret` or `credentials_file` in [{0}], or AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY on every host; to use the host's role, {1}"
+         AWS_SECRET_ACCESS_KEY (or AWS_PROFILE) on every host; for a public bucket, set `anonymous = true`; \
+         to use the host's role, {1}"
     )]
     NoCredentials(&'static str, &'static str),
     #[error("{}.credentials_secret: outside a cluster, put the secret's value into {}", .0, .1.display())]
     MissingSecret(&'static str, PathBuf),
-    #[error("{}", root_cause(.0))]
-    Client(object_store::Error),
 }
 
 impl BucketConfig {
-    pub(super) fn build_client(&self, environment: &Environment) -> Result<S3Client, ConfigError> {
-        let builder = self.resolve(environment)?;
-        #[cfg(test)]
-        tests::assert_loopback_only(&builder);
+    /// `named_region` is the one that the server has asked for. Only the job file overrides it.
+    pub(super) fn build_client(
+        self: &Arc<Self>,
+        environment: &Environment,
+        named_region: Option<&str>,
+    ) -> Result<S3Client, BucketError> {
+        let ResolvedConfig { region, bucket_url, is_amazon, credentials, ca_file, .. } =
+            self.resolve(environment, named_region)?;
 
-        let region = builder.get_config_value(&Key::Region).unwrap_or_default();
-        let endpoint = builder.get_config_value(&Key::Endpoint).unwrap_or_else(|| amazon_endpoint(&region));
-        let is_plain = endpoint.starts_with("http:");
+        let is_plain = bucket_url.starts_with("http:");
+        let is_static = matches!(credentials, None | Some(CredentialSource::Keys(_)));
+        let roots = match ca_file {
+            Some((origin, path)) => {
+                TrustRoots::read_file(&path).map_err(|error| ConfigError::Read { origin, path, error })?
+            }
+            None if is_plain && is_static => TrustRoots::none(),
+            None => TrustRoots::host(),
+        };
 
-        let options = ClientOptions::new().with_allow_http(is_plain);
-        let connector = S3Connector(self.load_roots(environment, is_plain)?);
-        let http = connector.connect(&options).map_err(ConfigError::Client)?;
-        let builder = builder.with_client_options(options).with_http_connector(connector);
         Ok(S3Client {
-            store: builder.build().map_err(ConfigError::Client)?,
-            http,
-            bucket_url: format!("{}/{}", endpoint.trim_end_matches('/'), self.bucket),
+            config: self.clone(),
+            transport: S3Connector(roots.clone()).open_transport(is_plain)?,
+            credentials: credentials.map(|source| Arc::new(CredentialCache::new(source, roots))),
+            expiration: Arc::default(),
+            bucket_url,
             region,
+            is_amazon,
         })
     }
 
-    /// Returns the job file keys and values with which another host reaches the same server as this process.
-    pub(crate) fn server_keys(&self) -> Vec<(&'static str, String)> {
-        let Ok(builder) = self.resolve(&read_environment()) else { return Vec::new() };
-        let endpoint = builder.get_config_value(&Key::Endpoint).and_then(|text| Url::parse(&text).ok());
-        let origin = endpoint.filter(|url| url.path() == "/").map(|url| url.origin().ascii_serialization());
-        let keys = [("endpoint", origin), ("region", builder.get_config_value(&Key::Region))];
-        keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+    /// Returns the job file keys and values with which another host reaches the same server.
+    pub(super) fn list_server_keys(
+        &self,
+        environment: &Environment,
+        named_region: Option<&str>,
+    ) -> Vec<(&'static str, String)> {
+        let Ok(resolved) = self.resolve(environment, named_region) else { return Vec::new() };
+        let origin =
+            resolved.endpoint.filter(|url| url.path() == "/").map(|url| url.origin().ascii_serialization());
+        origin.map(|origin| ("endpoint", origin)).into_iter().chain([("region", resolved.region)]).collect()
     }
 
     /// Returns the effective settings, without using the network.
-    fn resolve(&self, environment: &Environment) -> Result<AmazonS3Builder, ConfigError> {
+    fn resolve(
+        &self,
+        environment: &Environment,
+        named_region: Option<&str>,
+    ) -> Result<ResolvedConfig, ConfigError> {
+        let profiles = self.select_profile(environment)?;
+        let of_profile = |name| profiles.as_ref().and_then(|profiles| profiles.get(name));
+        let variable = |name: &str| environment.get(name).map(String::as_str);
+
+        let default_region =
+            variable("AWS_REGION").or(variable("AWS_DEFAULT_REGION")).or(of_profile("region"));
+        let region = self.region.as_deref().or(named_region).or(default_region).unwrap_or("us-east-1");
         let endpoint = match &self.endpoint {
             Some(url) => Some(url.clone()),
-            None if is_true(environment, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") => None,
-            None => find_url(environment, &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])?,
+            None => find_endpoint(environment, profiles.as_ref(), "AWS_ENDPOINT_URL_S3", "s3")?,
         };
-        let region =
-            self.region.as_ref().or(environment.get("AWS_REGION")).or(environment.get("AWS_DEFAULT_REGION"));
-        let region = region.map_or("us-east-1", String::as_str);
-        let mut builder = AmazonS3Builder::new()
-            .with_bucket_name(&self.bucket)
-            .with_region(region)
-            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
-        if let Some(url) = &endpoint {
-            builder = builder.with_endpoint(url.as_str());
-        }
-
-        if self.instance_role != Some(true)
-            && let Some(keys) = self.find_keys(environment)?
-        {
-            builder = builder.with_access_key_id(keys.id).with_secret_access_key(keys.secret);
-            return Ok(keys.token.into_iter().fold(builder, AmazonS3Builder::with_token));
-        }
 
         // The region is part of the default host name, so that name is checked too.
-        let endpoint = endpoint.or_else(|| Url::parse(&amazon_endpoint(region)).ok());
-        if !self.instance_role.unwrap_or_else(|| endpoint.as_ref().is_some_and(is_amazon_s3)) {
-            return Err(ConfigError::NoCredentials(self.used_as.section(), "set `instance_role = true`"));
-        }
-        configure_role(builder, environment, self.used_as)
-    }
-
-    fn load_roots(&self, environment: &Environment, is_plain: bool) -> Result<TrustRoots, ConfigError> {
-        let (origin, path) = match (&self.ca_file, environment.get("AWS_CA_BUNDLE")) {
-            (Some(path), _) => (self.used_as.ca_key(), path.as_path()),
-            (None, Some(path)) => ("AWS_CA_BUNDLE", Path::new(path)),
-            (None, None) if is_plain => return Ok(TrustRoots::none()),
-            (None, None) => return Ok(TrustRoots::host()),
+        let server = match &endpoint {
+            Some(url) => url.clone(),
+            None => Url::parse(&amazon_endpoint("s3", region)).map_err(|_| ConfigError::Invalid {
+                origin: "the region",
+                expected: "a name such as eu-west-1",
+            })?,
         };
-        TrustRoots::read_file(path).map_err(|error| ConfigError::Read {
-            origin,
-            path: path.to_owned(),
-            error,
+        let is_amazon = is_amazon_s3(&server);
+        let credentials = match &profiles {
+            Some(profiles) => Some(profiles.find_source(self, region)?),
+            None if self.is_anonymous => None,
+            None => match self.find_keys(environment)? {
+                None => Some(self.find_host_role(environment, region, is_amazon)?),
+                keys => keys,
+            },
+        };
+
+        let ca_files = [
+            (self.used_as.ca_key(), self.ca_file.as_deref()),
+            ("AWS_CA_BUNDLE", variable("AWS_CA_BUNDLE").map(Path::new)),
+            ("the profile's ca_bundle", of_profile("ca_bundle").map(Path::new)),
+        ];
+        let ca_file = ca_files.into_iter().find_map(|(origin, path)| Some((origin, path?.to_owned())));
+        let bucket_url = self.locate_bucket(server)?;
+        Ok(ResolvedConfig {
+            endpoint,
+            region: region.to_owned(),
+            bucket_url,
+            is_amazon,
+            credentials,
+            ca_file,
         })
     }
 
-    fn find_keys(&self, environment: &Environment) -> Result<Option<AccessKeys>, ConfigError> {
-        if let Some(path) = &self.credentials_file {
-            if self.has_secret && !path.exists() {
-                return Err(ConfigError::MissingSecret(self.used_as.section(), path.clone()));
-            }
-            let origin = if self.has_secret { "credentials_secret" } else { self.used_as.credentials_key() };
-            return read_keys(origin, path, "default").map(Some);
+    /// Returns the profiles if the credentials come from one. Only then do its other settings apply.
+    fn select_profile<'a>(&self, environment: &'a Environment) -> Result<Option<Profiles<'a>>, ConfigError> {
+        if self.is_anonymous || self.credentials_file.is_some() || self.instance_role == Some(true) {
+            return Ok(None);
+        }
+        if find_variable_keys(environment)?.is_none() {
+            return Profiles::load(environment);
         }
 
-        let get = |name: &str| environment.get(name).cloned();
-        let is_valid = |text: &str| !text.contains(char::is_control);
-        match (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"), get("AWS_SESSION_TOKEN")) {
-            (None, None, _) => {}
-            (Some(id), Some(secret), token) if is_valid(&id) && token.as_deref().is_none_or(is_valid) => {
-                return Ok(Some(AccessKeys { id, secret, token }));
-            }
-            _ => {
-                let origin = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-                return Err(ConfigError::Invalid { origin, expected: "both, each on one line" });
-            }
+        // Keys in variables come first, unless the profile assumes its role with them.
+        let profiles = Profiles::load(environment).ok().flatten();
+        Ok(profiles.filter(|profiles| profiles.get("credential_source") == Some("Environment")))
+    }
+
+    fn locate_bucket(&self, mut server: Url) -> Result<String, ConfigError> {
+        if !self.is_virtual_hosted {
+            return Ok(format!("{}/{}", server.as_str().trim_end_matches('/'), self.bucket));
         }
 
-        let profile = get("AWS_PROFILE");
-        let (origin, path) = match (get("AWS_SHARED_CREDENTIALS_FILE"), &profile) {
-            (Some(path), _) => ("AWS_SHARED_CREDENTIALS_FILE", path),
-            (None, Some(_)) => ("AWS_PROFILE", get("HOME").unwrap_or_default() + "/.aws/credentials"),
-            (None, None) => return Ok(None),
-        };
-        read_keys(origin, Path::new(&path), profile.as_deref().unwrap_or("default")).map(Some)
+        let invalid =
+            || ConfigError::Invalid { origin: "addressing_style", expected: "an endpoint with a host name" };
+        let host = format!("{}.{}", self.bucket, server.domain().ok_or_else(invalid)?);
+        server.set_host(Some(&host)).map_err(|_| invalid())?;
+        Ok(server.as_str().trim_end_matches('/').to_owned())
+    }
+
+    fn find_keys(&self, environment: &Environment) -> Result<Option<CredentialSource>, ConfigError> {
+        if self.instance_role == Some(true) {
+            return Ok(None);
+        }
+        let Some(path) = &self.credentials_file else { return find_variable_keys(environment) };
+
+        if self.has_secret && !path.exists() {
+            return Err(ConfigError::MissingSecret(self.used_as.section(), path.clone()));
+        }
+        let origin = if self.has_secret { "credentials_secret" } else { self.used_as.credentials_key() };
+        read_keys(origin, path).map(Some)
+    }
+
+    /// Returns a web identity or a container's role if the environment has one, and otherwise the instance role.
+    pub(super) fn find_host_role(
+        &self,
+        environment: &Environment,
+        region: &str,
+        is_allowed_by_default: bool,
+    ) -> Result<CredentialSource, ConfigError> {
+        if !self.instance_role.unwrap_or(is_allowed_by_default) {
+            return Err(ConfigError::NoCredentials(self.used_as.section(), "set `instance_role = true`"));
+        }
+
+        let mut settings = vec![(Key::Region, region.to_owned())];
+        for (name, key) in ROLE_VARIABLES {
+            settings.extend(environment.get(name).map(|value| (key, value.clone())));
+        }
+
+        let has = |wanted: Key| settings.iter().any(|(key, _)| *key == wanted);
+        if (has(Key::WebIdentityTokenFile) && has(Key::RoleArn))
+            || has(Key::ContainerCredentialsRelativeUri)
+            || (has(Key::ContainerCredentialsFullUri) && has(Key::ContainerAuthorizationTokenFile))
+        {
+            return Ok(CredentialSource::HostRole(settings));
+        }
+
+        if is_true(environment, "AWS_EC2_METADATA_DISABLED") {
+            return Err(ConfigError::NoCredentials(
+                self.used_as.section(),
+                "unset AWS_EC2_METADATA_DISABLED",
+            ));
+        }
+        if let Some(url) = find_url(environment, &["AWS_EC2_METADATA_SERVICE_ENDPOINT"])? {
+            settings.push((Key::MetadataEndpoint, url.as_str().trim_end_matches('/').to_owned()));
+        }
+        Ok(CredentialSource::HostRole(settings))
     }
 }
 
-struct AccessKeys {
-    id: String,
-    secret: String,
-    token: Option<String>,
-}
-
-fn read_keys(origin: &'static str, path: &Path, profile: &str) -> Result<AccessKeys, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Read {
-        origin,
-        path: path.to_owned(),
-        error,
-    })?;
-    let get = |name| {
-        let missing = || ConfigError::MissingCredential {
-            origin,
-            path: path.to_owned(),
-            name,
-            profile: profile.to_owned(),
-        };
-        find_credential(&text, profile, name).map(str::to_owned).ok_or_else(missing)
-    };
-
-    Ok(AccessKeys {
-        id: get("aws_access_key_id")?,
-        secret: get("aws_secret_access_key")?,
-        token: get("aws_session_token").ok(),
-    })
-}
-
-/// Returns a value from a file in the format of `~/.aws/credentials`. Lines before any profile belong to `default`.
-fn find_credential<'a>(text: &'a str, profile: &str, name: &str) -> Option<&'a str> {
-    let mut current = "default";
-    text.trim_start_matches('\u{feff}').lines().map(str::trim).find_map(|line| {
-        if line.starts_with('[') {
-            current = line.trim_matches(['[', ']']);
+pub(super) fn find_variable_keys(environment: &Environment) -> Result<Option<CredentialSource>, ConfigError> {
+    let get = |name: &str| environment.get(name).cloned();
+    let is_valid = |text: &str| !text.contains(char::is_control);
+    match (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY"), get("AWS_SESSION_TOKEN")) {
+        (None, None, _) => Ok(None),
+        (Some(key_id), Some(secret_key), token)
+            if is_valid(&key_id) && token.as_deref().is_none_or(is_valid) =>
+        {
+            Ok(Some(CredentialSource::Keys(Arc::new(AwsCredential { key_id, secret_key, token }))))
         }
-        let value = line.strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
-        // The value goes into an HTTP header, so reject control characters.
-        (current == profile && !value.chars().any(char::is_control)).then_some(value)
-    })
+        _ => {
+            let origin = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            Err(ConfigError::Invalid { origin, expected: "both, each on one line" })
+        }
+    }
 }
 
-/// Configures a web identity or a container's role if the environment has one, and otherwise the instance role.
-fn configure_role(
-    mut builder: AmazonS3Builder,
+/// Returns the configured endpoint of a service, given its own variable and its name in a profile.
+pub(super) fn find_endpoint(
     environment: &Environment,
-    used_as: BucketUse,
-) -> Result<AmazonS3Builder, ConfigError> {
-    for (name, key) in ROLE_VARIABLES {
-        if let Some(value) = environment.get(name) {
-            builder = builder.with_config(key, value);
-        }
+    profiles: Option<&Profiles<'_>>,
+    variable: &'static str,
+    service: &str,
+) -> Result<Option<Url>, ConfigError> {
+    if is_true(environment, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") {
+        return Ok(None);
     }
-
-    let has = |key| builder.get_config_value(&key).is_some();
-    if (has(Key::WebIdentityTokenFile) && has(Key::RoleArn))
-        || has(Key::ContainerCredentialsRelativeUri)
-        || (has(Key::ContainerCredentialsFullUri) && has(Key::ContainerAuthorizationTokenFile))
-    {
-        return Ok(builder);
+    match (find_url(environment, &[variable, "AWS_ENDPOINT_URL"])?, profiles) {
+        (None, Some(profiles)) => profiles.find_endpoint(service),
+        (url, _) => Ok(url),
     }
-
-    if is_true(environment, "AWS_EC2_METADATA_DISABLED") {
-        return Err(ConfigError::NoCredentials(used_as.section(), "unset AWS_EC2_METADATA_DISABLED"));
-    }
-    Ok(match find_url(environment, &["AWS_EC2_METADATA_SERVICE_ENDPOINT"])? {
-        Some(url) => builder.with_metadata_endpoint(url.as_str().trim_end_matches('/')),
-        None => builder,
-    })
 }
 
 /// Returns the URL in the first of these variables that is set.
 fn find_url(environment: &Environment, names: &[&'static str]) -> Result<Option<Url>, ConfigError> {
-    let Some(origin) = names.iter().find(|name| environment.contains_key(**name)) else { return Ok(None) };
-    match Url::parse(&environment[*origin]) {
-        Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Some(url)),
+    names.iter().find_map(|name| Some(parse_url(name, environment.get(*name)?))).transpose()
+}
+
+pub(super) fn parse_url(origin: &'static str, text: &str) -> Result<Url, ConfigError> {
+    match Url::parse(text) {
+        Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
         _ => Err(ConfigError::Invalid { origin, expected: "http(s)://host:port" }),
     }
 }
@@ -271,11 +305,13 @@ fn is_true(environment: &Environment, name: &str) -> bool {
     environment.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-fn amazon_endpoint(region: &str) -> String {
-    format!("https://s3.{region}.amazonaws.com")
+pub(super) fn amazon_endpoint(service: &str, region: &str) -> String {
+    let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("https://{service}.{region}.amazonaws.com{suffix}")
 }
 
 fn is_amazon_s3(url: &Url) -> bool {
-    let hosts = Regex::new(AMAZON_S3_HOSTS).expect("the literal is a valid pattern");
-    url.scheme() == "https" && url.host_str().is_some_and(|host| hosts.is_match(host))
+    static HOSTS: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(AMAZON_S3_HOSTS).expect("the literal is a valid pattern"));
+    url.scheme() == "https" && url.host_str().is_some_and(|host| HOSTS.is_match(host))
 }

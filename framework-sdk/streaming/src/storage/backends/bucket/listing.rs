@@ -8,15 +8,13 @@ use std::path::Path;
 
 use object_store::path::Path as Key;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use reqwest::StatusCode;
+use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 
-use super::config::S3Client;
+use super::Bucket;
 use super::error::BucketError;
-use super::{Bucket, read_body};
-
-/// A page has at most 1,000 keys of 1,024 bytes, each of which may be encoded as three.
-const MAX_PAGE_BYTES: u64 = 8 << 20;
+use super::request::S3Client;
+use super::transfer::{RESPONSE_TIMEOUT, Request, read_text};
 
 /// An object in a listing.
 pub(crate) struct ListedObject {
@@ -26,10 +24,23 @@ pub(crate) struct ListedObject {
     pub(crate) etag: String,
     /// In nanoseconds since the Unix epoch.
     pub(crate) modified_ns: u64,
+    pub(crate) tier: StorageTier,
+}
+
+/// What a listing shows of whether an object can be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StorageTier {
+    Online,
+    /// Intelligent-Tiering, which may have archived an old object.
+    Automatic,
+    /// An archive class. The object may be restored, or the server may read such objects on demand.
+    Cold,
+    /// An archive class of Amazon S3, without a restored copy.
+    Archived,
 }
 
 /// Where a page begins.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) enum PageStart {
     First,
     Token(String),
@@ -37,7 +48,7 @@ pub(crate) enum PageStart {
     AfterDirectory(String),
 }
 
-/// A part of a listing, sorted by key.
+/// A part of a listing.
 pub(crate) struct Page {
     pub(crate) objects: Vec<ListedObject>,
     /// Only with [`Depth::Children`].
@@ -103,16 +114,21 @@ pub(super) async fn request_page(
         // So that a few objects fill several pages.
         append("max-keys", "10");
     }
-    match start {
+    match &start {
         PageStart::First => {}
-        PageStart::Token(token) => append("continuation-token", &token),
+        PageStart::Token(token) => append("continuation-token", token),
         PageStart::AfterDirectory(name) => append("start-after", &format!("{prefix}{name}{}", char::MAX)),
     }
 
-    let response = client.get(&url, &[]).await?;
-    let body = read_body(response.into_body().bytes_stream(), Vec::new(), MAX_PAGE_BYTES).await?;
-    let body = String::from_utf8_lossy(&body);
-    parse_page(&body, &prefix).ok_or(BucketError::Protocol("its listing is invalid"))
+    // Other servers may reject a header that they do not know.
+    let mut request = Request::new(Method::GET, url);
+    if client.is_amazon {
+        request = request.with_header("x-amz-optional-object-attributes", "RestoreStatus");
+    }
+
+    let body = read_text(client.send(request).await?, RESPONSE_TIMEOUT).await?;
+    let page = parse_page(&body, &prefix, client.is_amazon).filter(|page| page.next.as_ref() != Some(&start));
+    page.ok_or(BucketError::Protocol("its listing is invalid"))
 }
 
 #[derive(Deserialize)]
@@ -136,6 +152,15 @@ struct ObjectElement {
     #[serde(default)]
     e_tag: String,
     last_modified: String,
+    #[serde(default)]
+    storage_class: String,
+    restore_status: Option<RestoreElement>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RestoreElement {
+    restore_expiry_date: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -144,7 +169,7 @@ struct PrefixElement {
     prefix: String,
 }
 
-fn parse_page(body: &str, prefix: &str) -> Option<Page> {
+fn parse_page(body: &str, prefix: &str, shows_restores: bool) -> Option<Page> {
     let result: ListBucketResult = quick_xml::de::from_str(body).ok()?;
     let is_encoded = result.encoding_type.as_deref() == Some("url");
     let relative_name = |mut key: String| {
@@ -157,7 +182,15 @@ fn parse_page(body: &str, prefix: &str) -> Option<Page> {
     let mut page = Page { objects: Vec::new(), directories: Vec::new(), next: None };
     for object in result.contents {
         let modified: jiff::Timestamp = object.last_modified.parse().ok()?;
+        let is_restored = object.restore_status.is_some_and(|status| status.restore_expiry_date.is_some());
+        let tier = match object.storage_class.as_str() {
+            "GLACIER" | "DEEP_ARCHIVE" if shows_restores && !is_restored => StorageTier::Archived,
+            "GLACIER" | "DEEP_ARCHIVE" => StorageTier::Cold,
+            "INTELLIGENT_TIERING" => StorageTier::Automatic,
+            _ => StorageTier::Online,
+        };
         page.objects.push(ListedObject {
+            tier,
             name: relative_name(object.key)?,
             size: object.size,
             etag: object.e_tag,
@@ -184,16 +217,36 @@ mod tests {
                 "<R><IsTruncated>false</IsTruncated>{encoding}<Contents><Key>in/{key}</Key><Size>1</Size>\
                  <LastModified>2024-01-01T00:00:00.000Z</LastModified></Contents></R>"
             );
-            parse_page(&body, "in/").unwrap().objects.remove(0).name
+            parse_page(&body, "in/", false).unwrap().objects.remove(0).name
         };
         assert_eq!(parse("<EncodingType>url</EncodingType>", "/a+b%2B%25%0D/"), "/a b+%\r/");
         assert_eq!(parse("", "a+%20&amp;"), "a+%20&");
     }
 
     #[test]
+    fn an_object_is_known_to_be_archived_only_if_the_listing_shows_restores() {
+        let restoring = "<RestoreStatus><IsRestoreInProgress>true</IsRestoreInProgress></RestoreStatus>";
+        let restored =
+            "<RestoreStatus><RestoreExpiryDate>2030-01-01T00:00:00Z</RestoreExpiryDate></RestoreStatus>";
+        for (class, status, shows_restores, expected) in [
+            ("GLACIER", "", true, StorageTier::Archived),
+            ("DEEP_ARCHIVE", restoring, true, StorageTier::Archived),
+            ("GLACIER", restored, true, StorageTier::Cold),
+            ("GLACIER", "", false, StorageTier::Cold),
+            ("GLACIER_IR", "", true, StorageTier::Online),
+        ] {
+            let body = format!(
+                "<R><IsTruncated>false</IsTruncated><Contents><Key>a</Key><Size>1</Size>{status}\
+                 <StorageClass>{class}</StorageClass><LastModified>2024-01-01T00:00:00Z</LastModified></Contents></R>"
+            );
+            assert_eq!(parse_page(&body, "", shows_restores).unwrap().objects[0].tier, expected, "{body}");
+        }
+    }
+
+    #[test]
     fn another_document_or_a_partial_listing_is_not_a_complete_one() {
         for body in ["", "<html><body>Sign in</body></html>", "<R><IsTruncated>true</IsTruncated></R>"] {
-            assert!(parse_page(body, "").is_none(), "{body}");
+            assert!(parse_page(body, "", false).is_none(), "{body}");
         }
     }
 }

@@ -1,26 +1,42 @@
-//! Signed GET requests for objects that other programs wrote.
+//! Single attempts of the S3 requests for objects.
 //!
-//! `object_store` parses all metadata of an object, and fails on a header that is not ASCII, such as a file name in
-//! `Content-Disposition`.
+//! `object_store` only signs them. Its own requests report no progress and no error codes, cannot complete a multipart
+//! upload conditionally, and fail on a header that is not ASCII, such as a file name in `Content-Disposition`.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use object_store::aws::AwsAuthorizer;
-use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
+use md5::{Digest as _, Md5};
 use object_store::path::Path as Key;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::StatusCode;
-use reqwest::header::{CONTENT_RANGE, ETAG, HeaderName, IF_MATCH, RANGE};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use quick_xml::escape::escape;
+use reqwest::{Method, Response, StatusCode};
 
-use super::config::S3Client;
-use super::error::BucketError;
-use super::{read_body, within_timeout};
+use super::credentials::{CredentialCache, sign};
+use super::error::{BucketError, ErrorClass, ErrorDocument, Rejection};
+use super::expiration::ExpirationMonitor;
+use super::transfer::{RESPONSE_TIMEOUT, Request, Transport, find_header, read_body, read_text};
+use crate::language::job::BucketConfig;
 
-const MAX_ERROR_BYTES: u64 = 1 << 20;
-/// The characters that are encoded in the path of a signed request.
-const ENCODED_IN_KEY: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+pub(super) const XML_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
+const ENCODED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ENCODED_IN_KEY: &AsciiSet = &ENCODED_IN_QUERY.remove(b'/');
+
+/// The connections and the effective settings of a bucket.
+#[derive(Clone)]
+pub(super) struct S3Client {
+    pub(super) config: Arc<BucketConfig>,
+    pub(super) transport: Transport,
+    /// `None` for anonymous access.
+    pub(super) credentials: Option<Arc<CredentialCache>>,
+    pub(super) expiration: Arc<ExpirationMonitor>,
+    pub(super) bucket_url: String,
+    pub(super) region: String,
+    pub(super) is_amazon: bool,
+}
 
 /// Some bytes of an object.
 pub(super) struct ObjectPart {
@@ -30,30 +46,124 @@ pub(super) struct ObjectPart {
     pub(super) content: Bytes,
 }
 
+/// Encodes a value in a query or a form.
+pub(super) fn encode(value: &str) -> PercentEncode<'_> {
+    utf8_percent_encode(value, ENCODED_IN_QUERY)
+}
+
 impl S3Client {
+    /// Returns a request for an object. `query` is empty, or starts with `?`.
+    pub(super) fn build_request(&self, method: Method, key: &Key, query: &str) -> Request {
+        let path = utf8_percent_encode(key.as_ref(), ENCODED_IN_KEY);
+        Request::new(method, format!("{}/{path}{query}", self.bucket_url))
+    }
+
+    /// Adds the headers for a new object.
+    pub(super) fn add_encryption(&self, request: Request) -> Request {
+        let Some(key_id) = &self.config.kms_key_id else { return request };
+        request
+            .with_header("x-amz-server-side-encryption", "aws:kms")
+            .with_header("x-amz-server-side-encryption-aws-kms-key-id", key_id)
+    }
+
     /// Returns the response, if it is a success.
-    pub(super) async fn get(
+    pub(super) async fn send(&self, mut request: Request) -> Result<Response, BucketError> {
+        if self.config.requester_pays {
+            request = request.with_header("x-amz-request-payer", "requester");
+        }
+
+        let headers = match &self.credentials {
+            Some(cache) => sign(&request, &*cache.get().await?, "s3", &self.region)?,
+            None => request.build_headers()?,
+        };
+        Box::pin(self.transport.send(request, headers)).await
+    }
+
+    /// Returns the body of the response. S3 may report an error there after it has sent the status 200.
+    pub(super) async fn fetch_document(&self, request: Request) -> Result<String, BucketError> {
+        let silence = request.response_timeout;
+        let body = read_text(self.send(request).await?, silence).await?;
+        match ErrorDocument::find(&body) {
+            Some(document) => {
+                Err(BucketError::Rejected(Rejection { status: StatusCode::OK, document, region: None }))
+            }
+            None => Ok(body),
+        }
+    }
+
+    /// Starts the download of an object, unless it is missing. A response to HEAD would have no error code.
+    async fn open(&self, key: &Key) -> Result<Option<(u64, Response)>, BucketError> {
+        let response = match self.send(self.build_request(Method::GET, key, "")).await {
+            Err(error) if error.is_missing_key() => return Ok(None),
+            response => response?,
+        };
+
+        self.expiration.observe(key, &response);
+        let size = response.content_length().ok_or(BucketError::Protocol("it sends no Content-Length"))?;
+        Ok(Some((size, response)))
+    }
+
+    pub(super) async fn find_size(&self, key: &Key) -> Result<Option<u64>, BucketError> {
+        Ok(self.open(key).await?.map(|(size, _)| size))
+    }
+
+    pub(super) async fn download(&self, key: &Key) -> Result<Option<Bytes>, BucketError> {
+        let Some((size, response)) = self.open(key).await? else { return Ok(None) };
+        read_body(response, size, RESPONSE_TIMEOUT).await.map(Some)
+    }
+
+    /// Writes an object with one request. Returns `false` if it `must_be_new`, but exists.
+    pub(super) async fn put(
         &self,
-        url: &str,
-        headers: &[(HeaderName, String)],
-    ) -> Result<HttpResponse, BucketError> {
-        let invalid = || BucketError::Protocol("a key, token or ETag does not fit in a request");
-        let mut request = HttpRequest::new(HttpRequestBody::empty());
-        *request.uri_mut() = url.parse().map_err(|_| invalid())?;
-        for (name, value) in headers {
-            request.headers_mut().insert(name, value.parse().map_err(|_| invalid())?);
+        key: &Key,
+        content: Bytes,
+        must_be_new: bool,
+    ) -> Result<bool, BucketError> {
+        let mut request = self.add_encryption(self.build_request(Method::PUT, key, "")).with_body(content);
+        if must_be_new {
+            request = request.with_header("if-none-match", "*");
         }
 
-        let credential = within_timeout(self.store.credentials().get_credential()).await??;
-        AwsAuthorizer::new(&credential, "s3", &self.region).try_authorize(&mut request, None)?;
+        let response = match self.send(request).await {
+            Ok(response) => response,
+            Err(error) => {
+                // A conflict is a concurrent write, which may still fail.
+                let may_exist = matches!(error.status().map(|status| status.as_u16()), Some(304 | 409 | 412));
+                let exists = must_be_new && may_exist && self.find_size(key).await?.is_some();
+                return if exists { Ok(false) } else { Err(error) };
+            }
+        };
 
-        let response = within_timeout(self.http.execute(request)).await??;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
+        find_etag(&response)?;
+        self.expiration.observe(key, &response);
+        Ok(true)
+    }
+
+    /// Deletes up to 1,000 objects. Missing ones are ignored.
+    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), BucketError> {
+        let mut body = format!("<Delete xmlns=\"{XML_NAMESPACE}\">");
+        for key in keys {
+            body.push_str(&format!("<Object><Key>{}</Key></Object>", escape(key.to_string())));
         }
-        let body = read_body(response.into_body().bytes_stream(), Vec::new(), MAX_ERROR_BYTES).await?;
-        Err(BucketError::Status { status, body: String::from_utf8_lossy(&body).into_owned() })
+        body.push_str("</Delete>");
+
+        let request = Request::new(Method::POST, format!("{}?delete", self.bucket_url))
+            .with_header("content-type", "application/xml")
+            .with_header("content-md5", BASE64_STANDARD.encode(Md5::digest(&body)))
+            .with_body(body);
+        match self.fetch_document(request).await {
+            // The server has no bulk deletion.
+            Err(error) if error.classify() == ErrorClass::Permanent => {}
+            deleted => return deleted.map(drop),
+        }
+
+        for key in keys {
+            match self.send(self.build_request(Method::DELETE, key, "")).await {
+                Err(error) if !error.is_missing_key() => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Returns the part of `range` that an object has, or `None` if it is missing or lacks the `expected` ETag.
@@ -63,45 +173,50 @@ impl S3Client {
         range: Range<u64>,
         expected: Option<&str>,
     ) -> Result<Option<ObjectPart>, BucketError> {
-        let url = format!("{}/{}", self.bucket_url, utf8_percent_encode(key.as_ref(), ENCODED_IN_KEY));
-        let mut headers = vec![(RANGE, format!("bytes={}-{}", range.start, range.end - 1))];
-        headers.extend(expected.map(|etag| (IF_MATCH, etag.to_owned())));
+        let whole = || self.build_request(Method::GET, key, "");
+        let mut request = whole().with_header("range", format!("bytes={}-{}", range.start, range.end - 1));
+        if let Some(etag) = expected {
+            request = request.with_header("if-match", etag);
+        }
 
-        let response = match self.get(&url, &headers).await {
+        let response = match self.send(request).await {
             Ok(response) => response,
             Err(error) if error.is_missing_key() => return Ok(None),
             Err(error) => match error.status() {
                 // An empty object satisfies no range.
-                Some(StatusCode::RANGE_NOT_SATISFIABLE) if expected.is_none() => self.get(&url, &[]).await?,
+                Some(StatusCode::RANGE_NOT_SATISFIABLE) if expected.is_none() => self.send(whole()).await?,
                 Some(StatusCode::RANGE_NOT_SATISFIABLE | StatusCode::PRECONDITION_FAILED) => return Ok(None),
                 _ => return Err(error),
             },
         };
 
-        let (head, body) = response.into_parts();
-        let etag = head.headers.get(ETAG).and_then(|value| value.to_str().ok());
-        let etag = etag.ok_or(BucketError::Protocol("it sends no ETag"))?;
+        let etag = find_etag(&response)?;
         // A server may ignore the condition.
         if expected.is_some_and(|expected| expected != etag) {
             return Ok(None);
         }
 
-        let max_bytes = range.end - range.start;
-        let content =
-            read_body(body.bytes_stream(), Vec::with_capacity(max_bytes as usize), max_bytes).await?;
+        let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
+        let content_range = find_header(&response, "content-range");
+        let content = read_body(response, range.end - range.start, RESPONSE_TIMEOUT).await?;
         let length = content.len() as u64;
-        let extent = if head.status == StatusCode::PARTIAL_CONTENT {
-            head.headers.get(CONTENT_RANGE).and_then(|value| parse_content_range(value.to_str().ok()?))
+        let extent = if is_partial {
+            content_range.as_deref().and_then(parse_content_range)
         } else {
             expected.is_none().then_some((0, length))
         };
         match extent {
             Some((start, size)) if start == range.start && start + length == range.end.min(size) => {
-                Ok(Some(ObjectPart { etag: etag.to_owned(), size, content: content.into() }))
+                Ok(Some(ObjectPart { etag, size, content }))
             }
             _ => Err(BucketError::Protocol("it returns another range than the requested one")),
         }
     }
+}
+
+/// Without an ETag, a success may be that of a proxy's login page.
+pub(super) fn find_etag(response: &Response) -> Result<String, BucketError> {
+    find_header(response, "etag").ok_or(BucketError::Protocol("it sends no ETag"))
 }
 
 /// Returns the first offset and the size in `bytes FIRST-LAST/SIZE`.

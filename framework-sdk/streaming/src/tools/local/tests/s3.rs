@@ -1,5 +1,6 @@
 //! Tests of S3 as file source and file sink, with MinIO.
 
+mod mocked;
 mod proxy;
 mod sink;
 mod source;

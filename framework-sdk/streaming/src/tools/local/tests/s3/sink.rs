@@ -3,7 +3,7 @@
 use super::*;
 use crate::connectors::sink::files::FileSink;
 use crate::language::value::Value;
-use crate::storage::FileFault;
+use crate::storage::{FileFault, InputFile};
 use crate::tools::local::LocalRun;
 
 #[tokio::test]
@@ -87,4 +87,22 @@ async fn a_local_run_previews_resumes_and_deletes_only_its_output() {
 
     assert!(LocalRun::delete(&job).unwrap());
     assert_eq!(fixture.root.join("both").list().unwrap(), ["a.csv"]);
+}
+
+#[test]
+fn a_file_of_several_parts_is_published_whole_and_never_replaced() {
+    let Some(fixture) = Fixture::new() else { return };
+    let sink = FileSink::new(&fixture.job("in", "out", &[]), Disk::VOLATILE);
+    let [first, second] = ["a", "b"].map(|letter| letter.repeat(9 << 20));
+    let stage = |text: &str| sink.stage(1, 1, 0, &[vec![Value::Text(text.into())]]).unwrap().unwrap();
+
+    let file = stage(&first);
+    sink.publish(&file).unwrap();
+    assert!(matches!(sink.publish(&stage(&second)), Err(FileFault::Corrupt { .. })));
+    assert!(fixture.rows("out") == [first]);
+
+    let Ok(InputFile::Object(object)) = sink.root().open_input(&file.published) else {
+        panic!("not published")
+    };
+    assert!(object.etag().ends_with("-2\""), "{}", object.etag());
 }
