@@ -336,11 +336,25 @@ pub(crate) async fn list_offsets(
     spec: OffsetSpec,
     read_committed: bool,
 ) -> Result<BTreeMap<i32, u64>, KafkaFault> {
+    Ok(list_offsets_and_epochs(admin, topic, partitions, spec, read_committed).await?.0)
+}
+
+/// Like [`list_offsets`], and also returns the leader epochs that the brokers report with the offsets.
+pub(crate) async fn list_offsets_and_epochs(
+    admin: &AdminClient,
+    topic: &str,
+    partitions: &[i32],
+    spec: OffsetSpec,
+    read_committed: bool,
+) -> Result<(BTreeMap<i32, u64>, BTreeMap<i32, i32>), KafkaFault> {
     let specs = partitions.iter().map(|partition| (TopicPartition::new(topic, *partition), spec));
     let options = ListOffsetsOptions::default().read_committed(read_committed);
     let mut offsets = BTreeMap::new();
+    let mut epochs = BTreeMap::new();
     for (partition, found) in admin.list_offsets(specs, options).await? {
-        if let Ok(offset) = u64::try_from(found?.offset) {
+        let found = found?;
+        epochs.extend(found.leader_epoch.map(|epoch| (partition.partition, epoch)));
+        if let Ok(offset) = u64::try_from(found.offset) {
             offsets.insert(partition.partition, offset);
         }
     }
@@ -350,7 +364,7 @@ pub(crate) async fn list_offsets(
         let message = format!("the brokers returned no offset for partition {partition} of topic `{topic}`");
         return Err(KafkaFault::transient(message));
     }
-    Ok(offsets)
+    Ok((offsets, epochs))
 }
 
 #[cfg(test)]

@@ -65,6 +65,13 @@ impl StorageLocation {
         self.backend().retry_forever(stalls);
     }
 
+    /// Checks that a checkpoint is safe here, if this is in a bucket.
+    pub(crate) fn check_bucket(&self, generation: u64) -> Result<(), FileFault> {
+        let Storage::Bucket(bucket) = &self.storage else { return Ok(()) };
+        let checked = bucket.check_guarantees(&self.path, super::names::unique(0, generation, "probe"));
+        checked.map_err(FileFault::io("keep a checkpoint in", &self.path))
+    }
+
     /// Opens a file. A remote one is downloaded in full.
     pub(crate) fn open(&self, name: &str) -> Result<StoredFile, FileFault> {
         self.backend().open(&self.path.join(name))

@@ -119,6 +119,13 @@ impl Apache {
         self.0.restart();
     }
 
+    /// Returns the file with the first messages of a partition, such as `topic-0`.
+    #[cfg(test)]
+    pub(crate) fn locate_first_segment(&self, partition: &str) -> std::path::PathBuf {
+        let command = self.0.java("kafka.Kafka");
+        command.get_current_dir().unwrap().join(format!("data/{partition}/{:020}.log", 0))
+    }
+
     /// Kills the server.
     pub fn stop(&mut self) {
         self.0.stop();

@@ -159,6 +159,7 @@ mod tests {
             records,
             absent: 0,
             surplus: 0,
+            deleted: 0,
             bytes: 0,
             filtered: 1,
             late: 2,

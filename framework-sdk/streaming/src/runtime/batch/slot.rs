@@ -28,7 +28,7 @@ use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::storage::register::{DriftFinding, SlotAbsences};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
-use crate::storage::{Disk, StorageLocation, names};
+use crate::storage::{Disk, FileFault, StorageLocation, names};
 
 /// Runs the slots of one job, one at a time.
 pub(crate) struct SlotRunner {
@@ -57,6 +57,7 @@ pub(super) struct SlotProgress {
     records: u64,
     absent: u64,
     surplus: u64,
+    deleted: u64,
     pub(super) bytes: u64,
     pub(super) filtered: u64,
     late: u64,
@@ -127,10 +128,7 @@ impl SlotRunner {
         self.job.revisions.clone_from(&task.revisions);
 
         let progress = self.read_in_order(task)?;
-        progress
-            .dead_letters
-            .publish(&self.job, task, self.disk)
-            .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        progress.dead_letters.publish(&self.job, task, self.disk).map_err(write_failure)?;
         Ok(progress)
     }
 
@@ -183,7 +181,8 @@ impl SlotRunner {
             progress.local_times.end_range(&task.ranges[index].file);
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
-            if matches!(self.reader, RangeReader::Kafka(_)) {
+            if let RangeReader::Kafka(reader) = &mut self.reader {
+                progress.deleted += reader.take_deleted();
                 progress.surplus += records.saturating_sub(range.records);
             }
         }
@@ -210,7 +209,7 @@ impl SlotRunner {
         let output = self
             .sink
             .stage_or_embed(task.batch, task.generation, task.slot, &progress.output, task.max_embedded_bytes)
-            .map_err(|error| SlotFailure::transient(error.to_string()))?;
+            .map_err(write_failure)?;
 
         let buffered = groups.memory_bytes() + progress.output.bytes();
         Ok(SlotResult {
@@ -222,6 +221,7 @@ impl SlotRunner {
             records: progress.records,
             absent: progress.absent,
             surplus: progress.surplus,
+            deleted: progress.deleted,
             bytes: progress.bytes,
             filtered: progress.filtered,
             late: progress.late,
@@ -503,8 +503,17 @@ pub(super) fn read_failure(job: &Job, error: SourceError) -> SlotFailure {
     failure
 }
 
+fn write_failure(error: FileFault) -> SlotFailure {
+    let is_refused =
+        matches!(&error, FileFault::Io { source, .. } if source.kind() == ErrorKind::Unsupported);
+    SlotFailure { transient: !is_refused, message: error.to_string() }
+}
+
 fn state_failure(error: StateError) -> SlotFailure {
-    SlotFailure::transient(error.to_string())
+    match error {
+        StateError::File(error) => write_failure(error),
+        error => SlotFailure::transient(error.to_string()),
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ mod drops;
 mod early_merge;
 mod hazards;
 mod kafka;
+mod lost_input;
 mod notes;
 mod output;
 mod planning;
@@ -133,6 +134,7 @@ pub(crate) struct Engine<S, X, P> {
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
     release_pace: ReleasePace,
+    uploads_swept_at: Instant,
     dead_letters: DeadLetterKeeper,
     history: BatchHistory,
     details: DetailsWriter,
@@ -174,6 +176,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             has_unstored_plan: false,
             spilled: Vec::new(),
             release_pace: ReleasePace::default(),
+            uploads_swept_at: Instant::now(),
             dead_letters: DeadLetterKeeper::new(Instant::now()),
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
@@ -273,6 +276,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
                 return Err(EngineError::Used(dir));
             }
+
+            let state_dir = self.setup.job.checkpoint.state_dir();
+            let generation = self.setup.generation;
+            blocking(move || state_dir.check_bucket(generation)).await??;
             self.reset_high_water().await?;
         }
 
@@ -283,7 +290,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         for batch in [self.register.committed.batch, self.register.committed.batch + 1] {
             self.remove_superseded_letters(batch).await;
         }
-        self.resume_end_offsets();
+        self.resume_offsets();
         Box::pin(self.check_moved_dirs()).await?;
         self.check_rolled_output().await?;
         self.load_state().await?;
@@ -335,8 +342,18 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
 
+        if self.has_lost_input(&plan, false).await? {
+            return Box::pin(self.drop_plan(&plan)).await;
+        }
+
         let plans_ahead = self.plans_ahead();
-        let (mut results, next_scan, slot_time) = self.run_slots(&plan, plans_ahead).await?;
+        let ran = self.run_slots(&plan, plans_ahead).await;
+        let has_failed = matches!(ran, Err(EngineError::Slot(_) | EngineError::Source(_)));
+        if (ran.is_ok() || has_failed) && self.has_lost_input(&plan, has_failed).await? {
+            return Box::pin(self.drop_plan(&plan)).await;
+        }
+
+        let (mut results, next_scan, slot_time) = ran?;
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
         drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
@@ -494,10 +511,12 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let absent = results.iter().map(|result| result.absent).sum();
         self.enumerator.update_estimates(records, absent, bytes);
         batch::validate_results(plan, results)?;
+        self.report_deleted_offsets(results);
 
         let mut extension = self.extension.clone();
         extension.files = extension.planned_files.take();
         extension.end_offsets = extension.end_offsets.after_commit(plan.end_of_input);
+        extension.leader_epochs.commit();
         extension.paths = shared_dirs::list_paths(&self.setup.job);
         extension.withholds_rows = self.setup.job.writes_final_rows();
         self.count_kept_records(plan.batch, results, &mut extension.kept_late);

@@ -18,12 +18,13 @@ pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 11] = [
+const SPILLABLE: [&str; 12] = [
     "/local_marks",
     "/committed/position",
     "/plan/slots",
     "/plan/after",
     "/watermark",
+    "/leader_epochs",
     "/files",
     "/planned_files",
     "/absent_columns",

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::StreamProblem;
 
 use super::{
-    Absences, DriftFinding, DropWindow, EndOffsets, LateAccount, PlanStamp, Register, WaitingOutput,
+    Absences, DriftFinding, DropWindow, EndOffsets, LateAccount, LeaderEpochs, PlanStamp, Register,
+    WaitingOutput,
 };
 use crate::language::job::{Input, Job, Revisions, Rules, Signature};
 use crate::language::time::repeated_hour::LocalMarks;
@@ -50,6 +51,8 @@ pub(crate) struct RegisterExtension {
     pub(crate) drop_window: Option<DropWindow>,
     #[serde(skip_serializing_if = "EndOffsets::is_open")]
     pub(crate) end_offsets: EndOffsets,
+    #[serde(skip_serializing_if = "LeaderEpochs::is_empty")]
+    pub(crate) leader_epochs: LeaderEpochs,
     /// The keyed state has results that no batch has written, because the job writes only final rows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) withholds_rows: bool,
@@ -130,6 +133,7 @@ impl RegisterExtension {
             source.finite && matches!(source.input, Input::Files(_) | Input::Kafka(_)) && !has_delay;
         self.end_offsets = self.end_offsets.after_restart(source.finite, register.plan.is_some());
         self.planned_files.take_if(|_| register.plan.is_none());
+        self.leader_epochs.planned.take_if(|_| register.plan.is_none());
         self.legacy &= !is_new;
         self.holds_watermark = can_hold && (is_new || self.holds_watermark);
 

@@ -12,6 +12,7 @@ mod document;
 mod drift;
 mod end_offsets;
 mod extension;
+mod leader_epochs;
 mod resumption;
 mod store;
 mod summary;
@@ -32,6 +33,7 @@ pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Regis
 pub(crate) use drift::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};
 pub(crate) use end_offsets::EndOffsets;
 pub(crate) use extension::RegisterExtension;
+pub(crate) use leader_epochs::{LeaderEpoch, LeaderEpochs, PartitionEpochs};
 pub(crate) use resumption::{Resumption, StoredJob};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 pub(crate) use summary::RegisterSummary;

@@ -18,6 +18,8 @@ pub(super) struct PartitionBacklog {
     pub(super) partition: i32,
     pub(super) name: String,
     pub(super) start: u64,
+    /// The number of offsets before `start` that were deleted unread.
+    deleted: u64,
     /// Number of offsets from `start` to the last stable offset.
     pub(super) readable: u64,
     high: u64,
@@ -29,6 +31,11 @@ pub(super) struct PartitionBacklog {
 }
 
 impl PartitionBacklog {
+    pub(super) fn describe_gap(&self) -> Option<String> {
+        let Self { name, start, deleted, .. } = self;
+        (*deleted > 0).then(|| format!("offsets {} to {start} of {name}", start - deleted))
+    }
+
     /// Returns the latest event time that has been read.
     pub(super) fn reached_ms(&self) -> Option<i64> {
         self.at.as_ref()?.event_ms
@@ -73,7 +80,8 @@ pub(super) fn list_backlogs(
             None => starts.get(&partition).copied().unwrap_or(first),
         };
 
-        if start < first {
+        let deleted = first.saturating_sub(start);
+        if deleted > 0 {
             if topic.on_gap == OnGap::Fail {
                 return Err(SourceError::Gap { partition: name, from: start, to: first });
             }
@@ -91,6 +99,7 @@ pub(super) fn list_backlogs(
             partition,
             name,
             start,
+            deleted,
             readable,
             high,
             at,
@@ -138,7 +147,7 @@ pub(super) fn describe_open_transaction(backlogs: &[PartitionBacklog]) -> Option
 /// Returns the scan that reads each partition's share.
 pub(super) fn into_scan(backlogs: Vec<PartitionBacklog>) -> Scan {
     let mut scan = Scan { exhausted: true, ..Scan::default() };
-    for PartitionBacklog { name, start, readable, high, at, share, survey, .. } in backlogs {
+    for PartitionBacklog { name, start, deleted, readable, high, at, share, survey, .. } in backlogs {
         let (first, ends, end): (u64, Vec<usize>, u64) = match survey {
             // Offsets before the first message and after the last one are in no range.
             Some(Survey { offsets, end, .. }) => {
@@ -151,7 +160,7 @@ pub(super) fn into_scan(backlogs: Vec<PartitionBacklog>) -> Scan {
         // Messages held back by an open transaction may still be committed.
         scan.exhausted &= end == high;
         scan.has_backlog |= end < start + readable;
-        scan.must_commit |= ends.is_empty() && end > start;
+        scan.must_commit |= deleted > 0 || (ends.is_empty() && end > start);
 
         let after = FilePosition {
             offset: end,

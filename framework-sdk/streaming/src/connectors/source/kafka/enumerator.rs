@@ -1,9 +1,10 @@
 //! Kafka split enumerator: finds how far each partition can be read, and divides a batch among the partitions.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use super::backlog::{self, PartitionBacklog};
@@ -11,13 +12,16 @@ use super::mirror::GroupMirror;
 use super::offsets::{TopicOffsets, fetch_offsets};
 use super::start::{self, Offsets};
 use super::survey::survey_backlogs;
+use super::truncation::{EpochCheck, Epochs, Truncation, check_epochs, describe_stale_leader};
 use super::watcher::TopicWatcher;
 use crate::connectors::kafka::{Connection, KafkaFault};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::alignment::{Horizon, PartitionAligner};
-use crate::connectors::source::scan::{Scan, ScanLimits, Wakeup};
-use crate::language::job::{Begin, Job, KafkaTopic};
+use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
+use crate::language::job::{Begin, Job, KafkaTopic, OnGap};
 use crate::storage::position::Position;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
+use crate::storage::register::{PartitionEpochs, Plan};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Assumed message size in bytes, until one has been measured.
@@ -26,6 +30,27 @@ const DEFAULT_MESSAGE_BYTES: u64 = 32 << 10;
 const MAX_DENSE_OFFSETS: u64 = 3;
 /// How long a survey runs before its batch is planned with what it has found.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A leader that has just responded is not replaced uncleanly within this time, so a quick batch needs no second check.
+const EPOCH_VALIDITY: Duration = Duration::from_secs(1);
+const PLAN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+const MESSAGES_DELETED: ProblemKind = ProblemKind("messages_deleted");
+const PARTITION_TRUNCATED: ProblemKind = ProblemKind("partition_truncated");
+
+/// Reports `offsets` that a job with `on_gap = "skip"` has lost.
+pub(crate) fn report_gap(problems: &ProblemTracker, offsets: &str) {
+    let message = format!("Kafka deleted {offsets} before the job read them");
+    let remedy = "raise the topic's retention or give the job more executors, and dismiss this problem";
+    problems.raise(MESSAGES_DELETED, &message, remedy);
+}
+
+/// What a scan has found besides input. It counts once the scan is planned.
+struct ScanFindings {
+    started_at: Instant,
+    epochs: PartitionEpochs,
+    truncations: Vec<Truncation>,
+    gaps: Vec<String>,
+}
 
 /// Where the input ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +73,11 @@ pub(crate) struct KafkaEnumerator {
     /// Most of the recent offsets held no message.
     is_sparse: bool,
     end: InputEnd,
+    /// Those of the planned position.
+    epochs: PartitionEpochs,
+    /// When the planned offsets were last known to be valid.
+    verified_at: Option<Instant>,
+    findings: Option<ScanFindings>,
     aligner: Option<PartitionAligner>,
     /// Started by the first commit, if the job has a `mirror_group`.
     mirror: Option<GroupMirror>,
@@ -64,6 +94,9 @@ impl KafkaEnumerator {
             message_bytes: None,
             is_sparse: false,
             end: if job.source.finite { InputEnd::Pending } else { InputEnd::Never },
+            epochs: PartitionEpochs::new(),
+            verified_at: None,
+            findings: None,
             aligner: PartitionAligner::new(job),
             mirror: None,
             watcher: TopicWatcher::default(),
@@ -73,6 +106,54 @@ impl KafkaEnumerator {
     /// Takes the end of the input from the position, where an earlier driver has put it.
     pub(crate) fn keep_end(&mut self) {
         self.end = InputEnd::Fixed;
+    }
+
+    pub(crate) fn resume_epochs(&mut self, epochs: PartitionEpochs) {
+        self.epochs = epochs;
+    }
+
+    /// Reports what the last scan skips, and returns the epochs of the position after it.
+    pub(crate) fn accept_scan(&mut self, problems: &ProblemTracker) -> &PartitionEpochs {
+        let Some(findings) = self.findings.take() else { return &self.epochs };
+        if !findings.gaps.is_empty() {
+            report_gap(problems, &findings.gaps.join(", "));
+        }
+        if !findings.truncations.is_empty() {
+            let each =
+                findings.truncations.iter().map(|found| format!("{}: {}", found.partition, found.detail));
+            let remedy = "the output keeps the lost messages that were read; compare it with the producers' data, \
+                          and dismiss this problem";
+            problems.raise(PARTITION_TRUNCATED, &each.collect::<Vec<_>>().join("; "), remedy);
+        }
+
+        self.verified_at = Some(findings.started_at);
+        self.epochs = findings.epochs;
+        &self.epochs
+    }
+
+    /// Returns whether the ranges of `plan` are known to name other messages by now. If the brokers do not respond,
+    /// the next scan finds a truncation.
+    pub(crate) async fn is_truncated(&mut self, plan: &Plan, has_failed: bool) -> bool {
+        let is_suspect =
+            has_failed || self.findings.as_ref().is_some_and(|found| !found.truncations.is_empty());
+        let is_fresh = self.verified_at.is_some_and(|at| at.elapsed() < EPOCH_VALIDITY);
+        if plan.slots.is_empty() || (is_fresh && !is_suspect) {
+            return false;
+        }
+
+        let started_at = Instant::now();
+        let checking = async {
+            let (_, _, current) = self.fetch_offsets().await?;
+            self.check_epochs(&current).await
+        };
+        let Ok(Ok(check)) = timeout(PLAN_CHECK_TIMEOUT, Box::pin(checking)).await else {
+            self.connection = None;
+            return false;
+        };
+
+        self.verified_at = Some(started_at);
+        let mut ranges = plan.slots.iter().flatten();
+        ranges.any(|range| check.shared_ends.get(&range.file).is_some_and(|end| *end < range.end))
     }
 
     /// Learns from a batch what offsets do not tell: how many of them are `absent`, and how large messages are.
@@ -146,7 +227,18 @@ impl KafkaEnumerator {
         let found = if is_first_scan { self.look_up_start().await? } else { Offsets::new() };
 
         // These follow the lookup, so that a consumer that still runs cannot have committed beyond them.
-        let (source, mut offsets) = self.fetch_offsets().await?;
+        let started_at = Instant::now();
+        let (source, mut offsets, current) = self.fetch_offsets().await?;
+        if let Some(reason) = describe_stale_leader(&self.topic.topic, &self.epochs, &current) {
+            self.connection = None;
+            self.watcher.reset();
+            return Ok(Scan { source: Some(source), stall_reason: Some(reason), ..Scan::default() });
+        }
+
+        let check = self.check_epochs(&current).await?;
+        let truncations = check.find_truncations(position);
+        let position = &*self.rewind(position, &truncations)?;
+
         self.watcher.record_offsets(&offsets);
         let starts =
             if is_first_scan { start::choose(&self.topic, &found, &offsets)? } else { Offsets::new() };
@@ -160,7 +252,15 @@ impl KafkaEnumerator {
             InputEnd::Pending | InputEnd::Fixed => backlog::describe_open_transaction(&backlogs),
         };
         self.divide(&mut backlogs, limits).await;
+        let gaps = backlogs.iter().filter_map(PartitionBacklog::describe_gap).collect();
         let mut scan = Scan { source: Some(source), stall_reason, ..backlog::into_scan(backlogs) };
+        for Truncation { partition, rewound, .. } in &truncations {
+            scan.must_commit = true;
+            if scan.chunks.iter().all(|chunk| chunk.file != *partition) {
+                scan.chunks.push(Chunk::without_records(partition.clone(), rewound.clone()));
+            }
+        }
+        self.findings = Some(ScanFindings { started_at, epochs: check.epochs, truncations, gaps });
 
         // A later driver would find another start or end, so they are stored even if there is nothing to read.
         scan.must_commit |= is_first_scan && (self.topic.from == Begin::Latest || self.topic.start.is_some());
@@ -172,17 +272,42 @@ impl KafkaEnumerator {
         Ok(scan)
     }
 
+    async fn check_epochs(&mut self, current: &Epochs) -> Result<EpochCheck, KafkaFault> {
+        let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
+        Box::pin(check_epochs(kafka, &self.topic.topic, &self.epochs, current)).await
+    }
+
+    /// Returns the position from which the job continues, if it may.
+    fn rewind<'a>(
+        &self,
+        position: &'a Position,
+        truncations: &[Truncation],
+    ) -> Result<Cow<'a, Position>, SourceError> {
+        let mut position = Cow::Borrowed(position);
+        for Truncation { partition, rewound, detail } in truncations {
+            if self.topic.on_gap == OnGap::Fail {
+                let detail = format!(
+                    "{detail}; set `source.on_gap = \"skip\"` to continue at offset {}",
+                    rewound.offset
+                );
+                return Err(SourceError::Changed { file: partition.clone(), detail });
+            }
+            position.to_mut().insert(partition.clone(), rewound.clone());
+        }
+        Ok(position)
+    }
+
     async fn look_up_start(&mut self) -> Result<Offsets, KafkaFault> {
         let Some(start) = &self.topic.start else { return Ok(Offsets::new()) };
         let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
         Box::pin(start::ensure_group_is_stopped(kafka, &self.topic)).await?;
 
-        let (_, offsets) = fetch_offsets(kafka, &self.topic.topic).await?;
+        let (_, offsets, _) = fetch_offsets(kafka, &self.topic.topic).await?;
         start::look_up(kafka, &self.topic.topic, &start.point, &offsets, unix_time_ms().cast_signed()).await
     }
 
-    /// Returns the topic ID and the offsets of its partitions.
-    async fn fetch_offsets(&mut self) -> Result<(String, TopicOffsets), KafkaFault> {
+    /// Returns the topic ID, and the offsets and leader epochs of its partitions.
+    async fn fetch_offsets(&mut self) -> Result<(String, TopicOffsets, Epochs), KafkaFault> {
         let kafka = Connection::ensure(&mut self.connection, &self.topic.cluster, &self.job).await?;
         fetch_offsets(kafka, &self.topic.topic).await
     }

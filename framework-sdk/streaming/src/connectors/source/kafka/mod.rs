@@ -11,6 +11,7 @@
 //!   start.rs     where a job without a position starts
 //!   backlog.rs   the end of a finite job, and each partition's share of a batch
 //!   survey.rs    which offsets of a sparse partition hold messages
+//!   truncation.rs  whether offsets still name the same messages
 //!   watcher.rs   waits for messages
 //! mirror.rs      copies the committed position to a consumer group (driver)
 //! reader.rs      reads exactly one range (executors)
@@ -29,10 +30,11 @@ mod reader;
 mod sample;
 mod start;
 mod survey;
+mod truncation;
 mod watcher;
 
 pub(crate) use drift::MessageDrift;
-pub(crate) use enumerator::KafkaEnumerator;
+pub(crate) use enumerator::{KafkaEnumerator, report_gap};
 pub(crate) use message::{Message, MessageDecoder};
 pub(crate) use reader::KafkaRangeReader;
 pub(crate) use sample::sample_messages;

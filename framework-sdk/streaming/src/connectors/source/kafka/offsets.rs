@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use krafka::Kafka;
 use krafka::admin::OffsetSpec;
 
-use crate::connectors::kafka::{KafkaFault, describe_topic, list_offsets};
+use super::truncation::Epochs;
+use crate::connectors::kafka::{KafkaFault, describe_topic, list_offsets, list_offsets_and_epochs};
 
 /// The start and end offsets of a partition.
 #[derive(Clone, Copy, Debug)]
@@ -20,8 +21,11 @@ pub(super) struct PartitionOffsets {
 /// The offsets of every partition.
 pub(super) type TopicOffsets = BTreeMap<i32, PartitionOffsets>;
 
-/// Returns the topic's ID and the offsets of all its partitions. It fails if those of any partition are unknown.
-pub(super) async fn fetch_offsets(kafka: &Kafka, topic: &str) -> Result<(String, TopicOffsets), KafkaFault> {
+/// Returns the topic's ID, and the offsets and leader epochs of its partitions. It fails if any offset is unknown.
+pub(super) async fn fetch_offsets(
+    kafka: &Kafka,
+    topic: &str,
+) -> Result<(String, TopicOffsets, Epochs), KafkaFault> {
     let admin = kafka.admin();
     let described = describe_topic(&admin, topic).await?;
     let partitions: Vec<i32> = described.partitions.iter().map(|found| found.partition).collect();
@@ -30,12 +34,15 @@ pub(super) async fn fetch_offsets(kafka: &Kafka, topic: &str) -> Result<(String,
     // Fetch the last stable offset first, so that timing cannot put it past the high watermark.
     let (first, stable) =
         tokio::try_join!(fetch(OffsetSpec::Earliest, false), fetch(OffsetSpec::Latest, true))?;
-    let high = fetch(OffsetSpec::Latest, false).await?;
+    let (high, epochs) =
+        list_offsets_and_epochs(&admin, topic, &partitions, OffsetSpec::Latest, false).await?;
 
     let offsets = partitions.iter().filter_map(|partition| {
         let first = *first.get(partition)?;
-        let stable = *stable.get(partition)?;
-        Some((*partition, PartitionOffsets { first, stable, high: (*high.get(partition)?).max(stable) }))
+        // The epoch vouches only for the high watermark.
+        let high = *high.get(partition)?;
+        let stable = high.min(*stable.get(partition)?);
+        Some((*partition, PartitionOffsets { first, stable, high }))
     });
-    Ok((uuid::Uuid::from_bytes(described.topic_id).to_string(), offsets.collect()))
+    Ok((uuid::Uuid::from_bytes(described.topic_id).to_string(), offsets.collect(), epochs))
 }

@@ -34,13 +34,25 @@ struct RangeFetcher {
     connection: Option<Connection>,
     /// The rest of the range that is being read.
     cursor: Option<PartitionCursor>,
+    /// The number of skipped offsets that are not reported yet.
+    deleted: u64,
 }
 
 impl KafkaRangeReader {
     pub(crate) fn new(job: &str, topic: &KafkaTopic) -> Self {
-        let fetcher =
-            RangeFetcher { job: job.to_owned(), topic: topic.clone(), connection: None, cursor: None };
+        let fetcher = RangeFetcher {
+            job: job.to_owned(),
+            topic: topic.clone(),
+            connection: None,
+            cursor: None,
+            deleted: 0,
+        };
         Self { fetcher, runtime: None }
+    }
+
+    /// Returns the number of deleted offsets that were skipped since the last call.
+    pub(crate) fn take_deleted(&mut self) -> u64 {
+        std::mem::take(&mut self.fetcher.deleted)
     }
 
     /// Returns the next messages of `range` from offset `at`, and advances `at` past them. There may be none, because
@@ -139,11 +151,12 @@ impl RangeFetcher {
     }
 
     /// Handles the deletion of the offsets from `at` to `first`.
-    fn skip_gap(&self, range: &Range, at: &mut u64, first: u64) -> Result<(), SourceError> {
+    fn skip_gap(&mut self, range: &Range, at: &mut u64, first: u64) -> Result<(), SourceError> {
         let to = first.min(range.end);
         if self.topic.on_gap == OnGap::Fail {
             return Err(SourceError::Gap { partition: range.file.clone(), from: *at, to });
         }
+        self.deleted += to - *at;
         *at = to;
         Ok(())
     }

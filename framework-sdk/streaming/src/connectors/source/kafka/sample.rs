@@ -25,7 +25,7 @@ pub(crate) async fn sample_messages(
     max_messages: usize,
 ) -> Result<Vec<Message>, KafkaFault> {
     let kafka = Box::pin(connect(cluster, "init")).await?;
-    let (_, mut offsets) = Box::pin(fetch_offsets(&kafka, topic)).await?;
+    let (_, mut offsets, _) = Box::pin(fetch_offsets(&kafka, topic)).await?;
     offsets.retain(|_, offsets| offsets.first < offsets.stable);
 
     let parts = 2 * offsets.len().clamp(1, MAX_PARTITIONS);

@@ -1,20 +1,38 @@
-//! The engine's part in a Kafka source: the stored end of a finite job, and the consumer group that mirrors the
-//! position.
+//! The engine's part in a Kafka source: the stored end of a finite job, the leader epochs, and the consumer group
+//! that mirrors the position.
 
 use super::{Engine, MAX_ERROR_CHARS, SlotExecutor};
 use crate::connectors::source::SplitEnumerator;
+use crate::connectors::source::kafka::report_gap;
+use crate::runtime::batch::SlotResult;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::runtime::receiver::find_wal_warning;
-use crate::storage::register::{EndOffsets, Register, RegisterStore};
+use crate::storage::register::{EndOffsets, Register, RegisterExtension, RegisterStore};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
-    /// Makes the enumerator keep the end offsets that an earlier driver has stored.
-    pub(super) fn resume_end_offsets(&mut self) {
-        if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator
-            && self.extension.end_offsets != EndOffsets::Open
-        {
+    /// Gives the enumerator the end offsets and the leader epochs that an earlier driver has stored.
+    pub(super) fn resume_offsets(&mut self) {
+        let SplitEnumerator::Kafka(kafka) = &mut self.enumerator else { return };
+        kafka.resume_epochs(self.extension.leader_epochs.latest().clone());
+        if self.extension.end_offsets != EndOffsets::Open {
             kafka.keep_end();
+        }
+    }
+
+    /// Puts the leader epochs of the last scan into `extension`, and reports what that scan skips.
+    pub(super) fn accept_offsets(&mut self, extension: &mut RegisterExtension, has_plan: bool) {
+        let SplitEnumerator::Kafka(kafka) = &mut self.enumerator else { return };
+        extension.leader_epochs.plan(kafka.accept_scan(self.stalls.problems()));
+        if !has_plan {
+            extension.leader_epochs.commit();
+        }
+    }
+
+    pub(super) fn report_deleted_offsets(&self, results: &[SlotResult]) {
+        let deleted: u64 = results.iter().map(|result| result.deleted).sum();
+        if deleted > 0 {
+            report_gap(self.stalls.problems(), &format!("{deleted} planned offsets"));
         }
     }
 

@@ -135,7 +135,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         let slots = self.count_slots(scan);
         let finite = self.setup.job.source.finite;
-        let Some(plan) = plan_next(batch, scan, slots, finite, unix_time_ms().cast_signed()) else {
+        let plan = plan_next(batch, scan, slots, finite, unix_time_ms().cast_signed());
+        self.accept_offsets(extension, plan.is_some());
+        let Some(plan) = plan else {
             return Ok(None);
         };
 

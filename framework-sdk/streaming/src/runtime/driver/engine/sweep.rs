@@ -9,10 +9,12 @@ use tracing::{debug, warn};
 use super::{Engine, blocking};
 use crate::runtime::driver::EngineError;
 use crate::storage::backends::cluster::{OUTPUT_DIR, RetentionRule, STATE_DIR};
-use crate::storage::{names, shared_dirs};
+use crate::storage::{Storage, names, shared_dirs};
 
 /// How often a job that keeps no files in the masters has them delete any orphans.
 const ORPHAN_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a job looks for the multipart uploads of killed processes.
+const UPLOAD_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Decides when a driver writes retention rules, each of which is an entry in the masters' log.
 #[derive(Default)]
@@ -55,6 +57,14 @@ impl<S, X, P> Engine<S, X, P> {
             None
         };
 
+        let sweeps_uploads = is_finished || self.uploads_swept_at.elapsed() >= UPLOAD_SWEEP_INTERVAL;
+        if sweeps_uploads {
+            self.uploads_swept_at = Instant::now();
+        }
+        let is_abandoned = move |name: &str| {
+            names::parse_name(name).is_some_and(|(of_batch, by)| of_batch <= batch && by <= generation)
+        };
+
         let checkpoint = self.setup.job.checkpoint.clone();
         let dirs = [self.sink.staging().clone(), checkpoint.state_dir()];
         let swept = blocking(move || {
@@ -65,6 +75,9 @@ impl<S, X, P> Engine<S, X, P> {
             let mut count = 0;
             for dir in dirs.iter().filter(|dir| dir.cluster().is_none()) {
                 count += names::sweep(dir, batch, generation, &keep)?;
+                if sweeps_uploads && let Storage::Bucket(bucket) = &dir.storage {
+                    bucket.abort_uploads(&dir.path, is_abandoned);
+                }
             }
             Ok::<_, EngineError>(count)
         });

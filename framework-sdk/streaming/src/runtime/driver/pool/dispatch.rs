@@ -385,6 +385,7 @@ mod tests {
             records: 0,
             absent: 0,
             surplus: 0,
+            deleted: 0,
             bytes: 0,
             filtered: 0,
             late: 0,

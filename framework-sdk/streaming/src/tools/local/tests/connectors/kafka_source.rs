@@ -24,7 +24,7 @@ struct TopicJob {
 
 /// Stops the driver at this point of this batch.
 #[derive(Clone)]
-struct StopAt(Point, u64);
+pub(super) struct StopAt(pub(super) Point, pub(super) u64);
 
 impl Probe for StopAt {
     async fn reach(&self, point: Point, batch: u64) -> Result<(), Stopped> {
