@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use md5::{Digest as _, Md5};
 
+use super::avro::{AvroSchema, Shape};
 use super::datum::{Datum, Member};
 use super::error::{MessageError, PayloadError};
 use super::render::{Rendered, render};
@@ -39,6 +40,61 @@ impl<'d, 'a> Change<'d, 'a> {
             _ => Err(MessageError::NotChange("`op` is none of r, c, u, d and t")),
         }
     }
+}
+
+/// The fields of a table whose values in a change event may not be those in the table.
+#[derive(Default)]
+pub(super) struct FieldHazards {
+    /// Debezium has no placeholder of their type, and sends null for an unchanged large value.
+    pub(super) without_placeholder: Vec<String>,
+    /// They are nullable and have a default, which Kafka Connect may send in place of null.
+    pub(super) defaulted: Vec<String>,
+}
+
+/// Returns whether an array of strings, integers or bytes with this meaning has a placeholder.
+pub(super) fn has_array_placeholder(meaning: Option<SemanticType>) -> bool {
+    matches!(
+        meaning,
+        None | Some(SemanticType::Json | SemanticType::Date | SemanticType::Bytes | SemanticType::Uuid)
+    )
+}
+
+pub(super) fn list_avro_hazards(schema: &AvroSchema) -> FieldHazards {
+    let without_null = |index: usize| {
+        let kind = &schema.types[index];
+        let Shape::Union(branches) = &kind.shape else { return kind };
+        let mut branches = branches.iter().map(|branch| &schema.types[*branch]);
+        branches.find(|branch| !matches!(branch.shape, Shape::Null)).unwrap_or(kind)
+    };
+    let list_fields = |index: usize| match &without_null(index).shape {
+        Shape::Record(fields) => fields.as_slice(),
+        _ => &[],
+    };
+
+    let mut hazards = FieldHazards::default();
+    let after = list_fields(schema.root).iter().filter(|field| field.name == "after");
+    for field in after.flat_map(|after| list_fields(after.kind)) {
+        let kind = without_null(field.kind);
+        let has_placeholder = match &kind.shape {
+            // `int` may also stand for `smallint`, which has none.
+            Shape::Array(items) => {
+                let items = without_null(*items);
+                matches!(items.shape, Shape::String | Shape::Long | Shape::Bytes)
+                    && has_array_placeholder(items.meaning)
+            }
+            Shape::Record(_) => kind.meaning.is_some(),
+            _ => true,
+        };
+        if !has_placeholder {
+            hazards.without_placeholder.push(field.name.clone());
+        }
+
+        let is_nullable = matches!(schema.types[field.kind].shape, Shape::Union(_));
+        if is_nullable && field.default.as_ref().is_some_and(|default| !default.is_null()) {
+            hazards.defaulted.push(field.name.clone());
+        }
+    }
+    hazards
 }
 
 /// Returns what a value of JSON without a schema evidently is, given the type of its column.

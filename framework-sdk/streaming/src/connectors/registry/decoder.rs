@@ -1,10 +1,14 @@
 //! Row decoder for messages that are trees: finds the field of each column, and converts it to the column's type.
 
+mod changes;
 mod columns;
+mod findings;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::changes::ChangeContext;
+pub(crate) use self::findings::{ChangeFindings, DOUBTFUL_NULL_REMEDY, describe_doubtful_nulls};
 use super::cache::{CachedSchema, SchemaCache};
 use super::datum::{Absence, Datum};
 use super::debezium::{Change, Placeholder, infer_meaning};
@@ -13,12 +17,13 @@ use super::error::{MessageError, PayloadError, ReadError};
 use super::framing::{MessagePart, SchemaId, read_frame};
 use super::json::{self, ConnectReader};
 use super::render::{Rendered, read_ticks, render, render_as};
+use super::stamp::ChangeStamp;
 use super::writer::WriterType;
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::format::MemberCheck;
 use crate::connectors::source::kafka::Message;
 use crate::language::job::{
-    BytesEncoding, Job, KafkaTopic, MessageFormat, SemanticType, Source, Taken, UNCHANGED_VALUE,
+    BytesEncoding, Job, KafkaTopic, MessageFormat, OnTruncate, SemanticType, Source, Taken, UNCHANGED_VALUE,
     list_unchanged_forms,
 };
 use crate::language::value::{Type, Value};
@@ -50,6 +55,7 @@ pub(crate) struct TreeDecoder<'a> {
     keepable_columns: Vec<usize>,
     /// The texts that the sink would take for an unchanged value.
     reserved_texts: Vec<String>,
+    changes: ChangeContext,
     drift: Option<FieldDrift<'a>>,
     /// For each column, whether a message had its field. `None` until a message has had the chance.
     seen: Option<Vec<bool>>,
@@ -82,6 +88,7 @@ impl<'a> TreeDecoder<'a> {
             placeholder,
             keepable_columns: Vec::new(),
             reserved_texts: Vec::new(),
+            changes: ChangeContext::default(),
             drift: FieldDrift::new(source, topic),
             seen: None,
             members: MemberCheck::new(source),
@@ -92,7 +99,12 @@ impl<'a> TreeDecoder<'a> {
     /// If `job` is a mirror, lets updates leave columns as they are in its table.
     pub(crate) fn with_sink_of(self, job: &Job) -> Self {
         let reserved_texts = if job.is_mirror() { Vec::from(list_unchanged_forms()) } else { Vec::new() };
-        Self { keepable_columns: job.list_keepable_columns(), reserved_texts, ..self }
+        Self {
+            keepable_columns: job.list_keepable_columns(),
+            reserved_texts,
+            changes: ChangeContext::new(job),
+            ..self
+        }
     }
 
     /// Narrows `absent` to the columns that no decoded message had, and that have no default.
@@ -111,22 +123,30 @@ impl<'a> TreeDecoder<'a> {
         }
     }
 
-    /// Returns the row of a message, or `None` if the job filters it out.
+    /// Returns the row of a message, or `None` for a truncate.
     pub(crate) fn decode(&mut self, message: &Message) -> Result<Option<Row>, ReadError> {
         let topic = self.topic;
+        self.changes.stamp = None;
         let mut value_schema = None;
         let value = self.read_tree(message, MessagePart::Value, topic.format, &mut value_schema)?;
 
         let change = match &topic.decoding.debezium {
             Some(debezium) => match Change::read(&value.root)? {
-                Change::Truncate if debezium.skips_truncates => return Ok(None),
-                change => change,
+                Change::Truncate if debezium.on_truncate == Some(OnTruncate::Skip) => {
+                    self.changes.findings.has_skipped_truncate = true;
+                    return Ok(None);
+                }
+                change => {
+                    self.changes.stamp = Some(ChangeStamp::read(&value.root, message));
+                    change
+                }
             },
             None => Change::Upsert(&value.root),
         };
         let (row, is_deleted) = match change {
             Change::Upsert(row) => (row, false),
             Change::Delete(row) => (row, true),
+            Change::Truncate if self.changes.applies_truncates => return Ok(None),
             Change::Truncate => {
                 return Err(ReadError::Fatal(
                     "the source table was truncated, which no row can express; empty the sink and start a new job after \
@@ -144,11 +164,15 @@ impl<'a> TreeDecoder<'a> {
 
         let mut key_schema = None;
         let key = match topic.decoding.key_format {
-            Some(format) if is_deleted || topic.taken.contains(&Taken::Key) => {
+            Some(format) if is_deleted || self.changes.key.is_some() || topic.taken.contains(&Taken::Key) => {
                 Some(self.read_tree(message, MessagePart::Key, format, &mut key_schema)?)
             }
             _ => None,
         };
+
+        if let Some(key) = &key {
+            self.check_key(&key.root)?;
+        }
 
         // Beside the key, `before` may hold zeros and defaults instead of the old values.
         let deleted_key = key.as_ref().filter(|key| is_deleted && key.root.members().is_some());
@@ -178,6 +202,14 @@ impl<'a> TreeDecoder<'a> {
                 (Taken::Deleted, ..) => Value::Bool(is_deleted),
                 _ => message.read_part(*part, index, self.parser)?,
             });
+        }
+
+        if !is_deleted && self.changes.stamp.is_some() {
+            self.check_new_row(&values, &value, message)?;
+            if self.changes.key.is_some() && key.is_none_or(|key| key.root.members().is_none()) {
+                self.changes.findings.has_keyless_change |= message.raw_key().is_none();
+                self.changes.replaced_row = self.find_replaced_row(&values, &value)?;
+            }
         }
         Ok(Some(self.parser.build_row(values)?))
     }
@@ -324,6 +356,7 @@ impl<'a> TreeDecoder<'a> {
         let meaning = match (meaning, column.kind) {
             // An `int` column takes the count of days or ticks.
             (Some(meaning), Type::Int) if meaning.is_count() => None,
+            (Some(SemanticType::Bits(_)), _) if self.changes.reads_bits_as_bytes => Some(SemanticType::Bytes),
             // Debezium's convention.
             (Some(SemanticType::LocalTimestamp(digits)), kind)
                 if is_change && kind.is_time() && !self.parser.has_zone(index) =>
@@ -339,13 +372,15 @@ impl<'a> TreeDecoder<'a> {
             (meaning, _) => meaning,
         };
 
+        let is_copied = || self.changes.copied_columns.contains(&index);
+        let is_infinity = |text: &str| matches!(text, "infinity" | "-infinity");
         let encoding = if column.kind == Type::Json { BytesEncoding::Base64 } else { options.encoding };
         let rendered = match (meaning, encoded, column.kind) {
             (None, Datum::Int(number), Type::Int) if self.source.null_values.is_empty() => {
                 return Ok(Value::Int(*number));
             }
             (None, Datum::Symbol(number, _), Type::Int) => return Ok(Value::Int((*number).into())),
-            (None, Datum::Text(text), kind) if kind != Type::Json => {
+            (None, Datum::Text(text), kind) if kind != Type::Json && !(is_infinity(text) && is_copied()) => {
                 return Ok(self.parser.parse_value(index, text)?);
             }
             (None, ..) => render(encoded, encoding),
@@ -354,6 +389,20 @@ impl<'a> TreeDecoder<'a> {
 
         Ok(match (rendered.map_err(invalid)?, column.kind) {
             (Rendered::Null, _) => Value::Null,
+            // No expression handles these values, but a mirror can copy them.
+            (Rendered::Json(text), Type::Json) if text.trim() == "null" && is_copied() => {
+                Value::Json("null".to_owned())
+            }
+            (Rendered::Text(text), Type::Time | Type::TimeMicros | Type::Date)
+                if is_infinity(&text) && is_copied() =>
+            {
+                Value::Text(text.into_owned())
+            }
+            (Rendered::Text(bits), Type::Int) if matches!(meaning, Some(SemanticType::Bits(_))) => {
+                let too_long =
+                    |_| invalid(PayloadError::Invalid("the bits exceed an `int`; read them as `text`"));
+                Value::Int(i64::from_str_radix(&bits, 2).map_err(too_long)?)
+            }
             (Rendered::Json(text), Type::Json) => Value::from_valid_json(&text),
             (Rendered::Text(text), Type::Json) => Value::Json(serde_json::Value::from(text).to_string()),
             (Rendered::Text(text) | Rendered::Json(text), _) => self.parser.parse_plain(index, &text)?,

@@ -143,7 +143,9 @@ fn classify_meaning(meaning: SemanticType, precision: Option<i32>) -> FieldType<
         SemanticType::VariableDecimal | SemanticType::BigDecimal => FieldType::WideDecimal(None),
         SemanticType::Json => FieldType::Exact(Type::Json),
         SemanticType::Bytes => FieldType::Bytes,
-        SemanticType::TimeOfDay(_) | SemanticType::Uuid | SemanticType::Text => FieldType::Exact(Type::Text),
+        SemanticType::TimeOfDay(_) | SemanticType::Uuid | SemanticType::Bits(_) | SemanticType::Text => {
+            FieldType::Exact(Type::Text)
+        }
     }
 }
 

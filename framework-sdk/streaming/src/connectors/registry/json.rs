@@ -11,6 +11,7 @@ use serde::de::{Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::datum::{Budget, Datum, MAX_VALUES, Member};
+use super::debezium::{FieldHazards, has_array_placeholder};
 use super::error::PayloadError;
 use crate::language::job::SemanticType;
 
@@ -105,11 +106,15 @@ pub(super) struct ConnectType {
     items: Option<Box<Self>>,
     name: Option<String>,
     parameters: Option<ConnectParameters>,
+    #[serde(default)]
+    optional: bool,
+    default: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 struct ConnectParameters {
     scale: Option<String>,
+    length: Option<String>,
     #[serde(rename = "connect.decimal.precision")]
     precision: Option<String>,
 }
@@ -121,7 +126,10 @@ impl ConnectType {
     }
 
     pub(super) fn meaning(&self) -> Option<SemanticType> {
-        let scale = self.parameters.as_ref().and_then(|parameters| parameters.scale.as_deref());
+        let scale = self
+            .parameters
+            .as_ref()
+            .and_then(|parameters| parameters.scale.as_deref().or(parameters.length.as_deref()));
         let named = self.name.as_deref().and_then(|name| SemanticType::from_connect(name, scale));
         named.or_else(|| (self.kind == "bytes").then_some(SemanticType::Bytes))
     }
@@ -159,6 +167,29 @@ pub(super) struct ConnectReader {
 }
 
 impl ConnectReader {
+    /// Returns the hazards of the last schema, which must be that of a change event.
+    pub(super) fn list_hazards(&self) -> FieldHazards {
+        let envelope = self.last.iter().flat_map(|(_, envelope)| &envelope.fields);
+        let mut hazards = FieldHazards::default();
+        for field in envelope.filter(|field| field.field == "after").flat_map(|after| &after.fields) {
+            let has_placeholder = match (field.kind.as_str(), &field.items) {
+                ("array", Some(items)) => {
+                    matches!(items.kind.as_str(), "string" | "int32" | "int64" | "bytes")
+                        && has_array_placeholder(items.meaning())
+                }
+                ("struct", _) => field.meaning().is_some(),
+                _ => true,
+            };
+            if !has_placeholder {
+                hazards.without_placeholder.push(field.field.clone());
+            }
+            if field.optional && field.default.is_some() {
+                hazards.defaulted.push(field.field.clone());
+            }
+        }
+        hazards
+    }
+
     /// Returns the payload, and its schema if it has one.
     pub(super) fn parse<'a>(
         &mut self,

@@ -10,7 +10,7 @@
 //! avro.rs         Avro → tree
 //! protobuf.rs     Protobuf → tree; proto_files.rs compiles its schemas
 //! json.rs         JSON → tree, with the types of Kafka Connect's wrapper
-//! debezium.rs     change events
+//! debezium.rs     change events; stamp.rs: their order; decoder/changes.rs: their checks
 //! decoder.rs      a message → a row; decoder/columns.rs: a column whose field is renamed or absent
 //! writer.rs       the type of a message, and where its schema has the fields of the columns
 //! drift.rs        the fields that no column reads
@@ -37,14 +37,16 @@ mod json;
 mod proto_files;
 mod protobuf;
 mod render;
+mod stamp;
 #[cfg(test)]
 mod tests;
 mod writer;
 
 pub(crate) use avro_output::AvroEncoder;
 pub(crate) use cache::SchemaCache;
-pub(crate) use decoder::TreeDecoder;
+pub(crate) use decoder::{ChangeFindings, DOUBTFUL_NULL_REMEDY, TreeDecoder, describe_doubtful_nulls};
 pub(crate) use error::{MessageError, ReadError};
 pub(crate) use fields::{FieldDefault, PartSample, SampledField};
 pub(crate) use framing::{MessagePart, SchemaHeaders, SchemaId, find_schema_id};
 pub use fuzz::MessageFuzzer;
+pub(crate) use stamp::{ChangeKind, ChangeStamp};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bigdecimal::BigDecimal;
-use bigdecimal::num_bigint::BigInt;
+use bigdecimal::num_bigint::{BigInt, BigUint};
 use serde::de::IgnoredAny;
 
 use super::datum::{ByteReader, Datum, MAX_TEXT_BYTES};
@@ -18,9 +18,13 @@ use crate::language::value::{Interval, Value};
 const MAX_DECIMAL_BYTES: usize = 1000;
 const MAX_DECIMAL_SCALE: u64 = 2400;
 const DAY_SECONDS: i128 = 86_400;
-/// What PostgreSQL's driver, and so Debezium, has for an infinite timestamp in milliseconds or microseconds.
-const INFINITIES: [(i128, &str); 2] =
-    [(9_223_372_036_825_200_000, "infinity"), (-9_223_372_036_832_400_000, "-infinity")];
+/// What PostgreSQL's driver has for an infinite timestamp. Debezium takes it for microseconds or milliseconds, or
+/// sends the limit of a 64-bit integer.
+const INFINITE_MICROS: i128 = 9_223_372_036_825_200_000;
+/// The same as days, after an overflow of 32 bits.
+const INFINITE_DAYS: [(i64, &str); 2] = [(-2_147_472_692, "infinity"), (-2_147_472_691, "-infinity")];
+/// A longer length is that of a `varbit` without a limit.
+const MAX_PADDED_BITS: u32 = 65_535;
 const WRONG_ENCODING: PayloadError =
     PayloadError::Invalid("the value is not encoded as its semantic type requires");
 
@@ -101,7 +105,13 @@ pub(super) fn render_as<'d>(
 ) -> Result<Rendered<'d>, PayloadError> {
     let text = match (semantic_type, encoded) {
         (_, Datum::Null) => return Ok(Rendered::Null),
-        (SemanticType::Date, Datum::Int(days)) => format_date(i128::from(*days))?,
+        (SemanticType::Date, Datum::Int(days)) => {
+            match INFINITE_DAYS.iter().find(|(infinite, _)| infinite == days) {
+                Some((_, name)) => (*name).to_owned(),
+                None => format_date(i128::from(*days))?,
+            }
+        }
+        (SemanticType::Bits(length), _) => format_bits(&read_bytes(encoded)?, length),
         (SemanticType::IsoDate, Datum::Text(text)) => text.trim_end_matches('Z').to_owned(),
         (SemanticType::TimeOfDay(digits), _) => format_time_of_day(read_ticks(encoded)?, digits),
         (SemanticType::Timestamp(digits), _) => format_timestamp(read_ticks(encoded)?, digits, "Z")?,
@@ -176,6 +186,13 @@ fn render_decimal(unscaled: &[u8], scale: i64) -> Result<Rendered<'static>, Payl
     Ok(Rendered::Json(decimal.with_scale(scale.max(0)).to_plain_string().into()))
 }
 
+/// Returns bits as PostgreSQL writes them. Debezium sends the lowest byte first, and may omit leading zeros.
+fn format_bits(bytes: &[u8], length: u32) -> String {
+    let digits = format!("{:b}", BigUint::from_bytes_le(bytes));
+    let width = if length <= MAX_PADDED_BITS { length as usize } else { 0 };
+    format!("{digits:0>width$}")
+}
+
 fn format_date(days: i128) -> Result<String, PayloadError> {
     let days = i32::try_from(days).map_err(|_| PayloadError::Invalid("a date is out of range"))?;
     let (year, month, day) = civil_of_days(i64::from(days));
@@ -197,8 +214,12 @@ fn format_fraction(ticks: i128, digits: u32) -> String {
 }
 
 fn format_timestamp(ticks: i128, digits: u32, suffix: &str) -> Result<String, PayloadError> {
-    if let Some((_, name)) = INFINITIES.iter().find(|(infinity, _)| digits < 9 && *infinity == ticks) {
-        return Ok((*name).to_owned());
+    let is_infinite = match digits {
+        ..=6 => ticks.saturating_abs() >= INFINITE_MICROS / 10_i128.pow(6 - digits),
+        _ => ticks == i128::from(i64::MAX) || ticks == i128::from(i64::MIN),
+    };
+    if is_infinite {
+        return Ok(if ticks < 0 { "-infinity" } else { "infinity" }.to_owned());
     }
 
     let day_ticks = DAY_SECONDS * 10_i128.pow(digits);

@@ -80,8 +80,8 @@ pub use spec::kafka::{
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::registry::{AvroOutput, MessageDecoding};
 pub(crate) use spec::registry::{
-    BytesEncoding, RegistryLogin, SchemaRegistry, SemanticType, UNCHANGED_VALUE, WHOLE_MESSAGE,
-    list_unchanged_forms,
+    BytesEncoding, MirrorKey, OnTruncate, RegistryLogin, SchemaRegistry, SemanticType, UNCHANGED_VALUE,
+    WHOLE_MESSAGE, list_unchanged_forms,
 };
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};

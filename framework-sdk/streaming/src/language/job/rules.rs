@@ -36,6 +36,7 @@ pub(crate) enum Correction {
     QuotedText,
     PostgresDates,
     KeptLateRecords,
+    BitStrings,
     JobZone,
     DeclaredScale,
     DatePatterns,
@@ -112,6 +113,12 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V4,
         summary: "late records are kept as dead letters, as with `on_late = \"dead_letter\"` but within a bound",
         affects: |job| job.find_default_late_bound().is_some(),
+    },
+    CorrectionRow {
+        correction: Correction::BitStrings,
+        since: Rules::V4,
+        summary: "Debezium's `BIT` columns are read as binary digits, instead of bytes in reverse order",
+        affects: |job| matches!(&job.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some()),
     },
     CorrectionRow {
         correction: Correction::JobZone,

@@ -174,6 +174,7 @@ mod tests {
             zeroed_columns: Default::default(),
             local_times: None,
             drift: Vec::new(),
+            changes: Default::default(),
             memory_bytes: 0,
             samples: Vec::new(),
             is_deduplicated: false,

@@ -7,12 +7,14 @@ use bytes::Bytes;
 use super::dead_letters::OriginalRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
-use crate::connectors::registry::{ReadError, TreeDecoder};
+use crate::connectors::registry::{ChangeStamp, ReadError, TreeDecoder};
+use crate::connectors::sink::EncodedRows;
 use crate::connectors::sink::kafka::MessageLimits;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::kafka::{Message, MessageDecoder, MessageDrift};
 use crate::language::job::{Input, SinkTarget};
+use crate::language::value::Value;
 use crate::storage::position::Range;
 
 /// Why received records must not be acknowledged.
@@ -55,6 +57,12 @@ impl SlotRunner {
             _ => None,
         };
 
+        if !task.stamps_changes
+            && let Some(trees) = &mut trees
+        {
+            trees.refuse_truncates();
+        }
+
         let mut drift = MessageDrift::new(&self.job.source, &range.file);
         let mut newest_ms = None;
         for message in messages {
@@ -68,13 +76,18 @@ impl SlotRunner {
                 continue;
             }
 
+            let start = progress.output.text.len();
+            let mut stamp = None;
+            let mut replaced_row = None;
             let row = match &mut trees {
                 None => decoder.decode(message),
                 Some(trees) => {
                     let Some(row) = self.decode_tree(trees, range, message, task)?.transpose() else {
-                        progress.filtered += 1;
+                        self.add_rowless_message(trees.last_stamp(), progress);
                         continue;
                     };
+                    stamp = trees.last_stamp().filter(|_| task.stamps_changes);
+                    replaced_row = trees.take_replaced_row();
                     row
                 }
             };
@@ -84,11 +97,18 @@ impl SlotRunner {
             };
             let decoded = row.map_err(decode_error).and_then(|mut row| {
                 decoder.parser().place_row(&mut row, &mut progress.local_times.order);
+                if let Some(deletion) = replaced_row {
+                    self.process_row(deletion, task, progress)?;
+                }
+
                 let event_ms = row.event_ms;
                 self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
                 Ok(())
             });
+            if let Some(stamp) = &stamp {
+                append_stamp(&mut progress.output, start, stamp);
+            }
 
             if let Err(error) = decoded {
                 let partition = range.file.clone();
@@ -121,6 +141,7 @@ impl SlotRunner {
         if let Some(trees) = trees {
             trees.merge_absent(&mut progress.absent_columns);
             trees.report_absences(&mut progress.absences);
+            progress.changes.merge(&trees.collect_findings());
             trees.finish(&range.file, &mut progress.drift);
         }
         if let Some(newest_ms) = newest_ms {
@@ -128,6 +149,18 @@ impl SlotRunner {
             *latest_ms = newest_ms.max(*latest_ms);
         }
         Ok(messages.len() as u64)
+    }
+
+    /// Stages a `truncate` as a row of nulls. Any other message without a row is filtered out.
+    fn add_rowless_message(&self, truncate: Option<ChangeStamp>, progress: &mut SlotProgress) {
+        let Some(stamp) = truncate else {
+            progress.filtered += 1;
+            return;
+        };
+
+        let start = progress.output.text.len();
+        self.sink.encode(&vec![Value::Null; self.job.output_columns().len()], &mut progress.output);
+        append_stamp(&mut progress.output, start, &stamp);
     }
 
     /// Returns the message's row, none if it is filtered out, or why it is a bad record.
@@ -193,5 +226,13 @@ impl SlotRunner {
             }
         }
         Ok(())
+    }
+}
+
+/// Adds `stamp` as the last field of each row from the byte `start` on. Its JSON has nothing that `COPY` escapes.
+fn append_stamp(output: &mut EncodedRows, start: usize, stamp: &ChangeStamp) {
+    let stamp = serde_json::to_string(stamp).expect("plain data always serializes to JSON");
+    for line in output.text.split_off(start).split_terminator('\n') {
+        output.text.extend([line, "\t", stamp.as_str(), "\n"]);
     }
 }

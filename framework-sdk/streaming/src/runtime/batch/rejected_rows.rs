@@ -83,12 +83,20 @@ impl Collector {
     fn add(&mut self, job: &Job, rejections: &[Rejection]) -> Result<DeadLetters, FileFault> {
         let columns = job.output_columns();
         let mut dead_letters = DeadLetters::default();
-        for Rejection { row, reason } in rejections {
-            while self.rows_read < *row {
-                self.read_row(job)?;
-            }
+        for Rejection { row, reason, line } in rejections {
+            let line = if let Some(line) = line {
+                // These follow all staged rows.
+                self.rows_read = *row;
+                self.row = 0..0;
+                "waiting changes".clone_into(&mut self.name);
+                line.clone()
+            } else {
+                while self.rows_read < *row {
+                    self.read_row(job)?;
+                }
+                String::from_utf8_lossy(&self.content[self.row.clone()]).into_owned()
+            };
 
-            let line = String::from_utf8_lossy(&self.content[self.row.clone()]);
             let record = render_as_json(line.trim_end_matches('\n'), &columns);
             let offset = self.row.start as u64;
             self.rejected.count += 1;

@@ -14,6 +14,7 @@ use super::samples::{sample_bad, sample_late};
 use super::schemas::SlotSchemas;
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::connectors::lookup::{Lookup, LookupError};
+use crate::connectors::registry::ChangeFindings;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason, rejects_values};
@@ -69,6 +70,7 @@ pub(super) struct SlotProgress {
     pub(super) absent_columns: Option<BTreeSet<String>>,
     pub(super) absences: SlotAbsences,
     pub(super) drift: Vec<DriftFinding>,
+    pub(super) changes: ChangeFindings,
     dead_letters: DeadLetters,
     pub(super) cut_columns: CutColumns,
     zeroed_columns: BTreeSet<String>,
@@ -237,6 +239,7 @@ impl SlotRunner {
             absent_columns: progress.absent_columns,
             absences: Box::new(progress.absences),
             drift: progress.drift,
+            changes: progress.changes,
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             is_deduplicated: false,
             delta,

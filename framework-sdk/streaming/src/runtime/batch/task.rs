@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
 use super::local_times::{LocalHistory, LocalOutcome};
+use crate::connectors::registry::ChangeFindings;
 use crate::connectors::source::format::AccessPoint;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
@@ -63,6 +64,9 @@ pub(crate) struct SlotTask {
     /// The slot may send its keys to be deduplicated. Otherwise, and in a release, it returns a row file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sends_keys: bool,
+    /// Each row is to be followed by the stamp of its change. A driver of a release cannot read those.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stamps_changes: bool,
     /// Output up to this size is returned in the result instead of being written. A release always writes it.
     #[serde(default)]
     pub(crate) max_embedded_bytes: usize,
@@ -133,6 +137,8 @@ pub(crate) struct SlotResult {
     /// Input that the declared columns do not cover, if the job looks for it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) drift: Vec<DriftFinding>,
+    #[serde(default, skip_serializing_if = "ChangeFindings::is_empty")]
+    pub(crate) changes: ChangeFindings,
     /// Estimated peak memory of the slot's groups, delta and output, without its input. 0 from an older executor.
     #[serde(default)]
     pub(crate) memory_bytes: u64,

@@ -12,6 +12,7 @@
 
 mod absences;
 mod change;
+mod change_stream;
 mod cut_digits;
 mod dead_letters;
 mod drift;
@@ -356,6 +357,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let (mut results, next_scan, slot_time) = ran?;
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
+        self.check_changes(&results, &mut extension)?;
         drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
 
         let merge_started = Instant::now();
@@ -614,6 +616,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             moved: BTreeMap::new(),
             tables: self.extension.absences.list_tables(),
             sends_keys: false,
+            stamps_changes: self.setup.job.stamps_changes(),
             max_embedded_bytes: self.find_max_embedded_bytes(plan),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
             access_points: self
@@ -698,6 +701,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             sink.legacy = self.extension.legacy;
         }
         self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
+        Box::pin(self.review_mirror()).await?;
         Box::pin(self.finish_publication()).await?;
         self.stalls.set_published(self.register.committed.batch);
         self.mirror_position();

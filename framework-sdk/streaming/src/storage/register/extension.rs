@@ -99,6 +99,12 @@ pub(crate) struct RegisterExtension {
     /// PostgreSQL has rejected rows of the last batch. They are counted, and their dead letters are stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) rejections_counted: bool,
+    /// The columns of a change stream, grouped by the stamp, as JSON, of the oldest change that had their field.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) change_fields: BTreeMap<String, Vec<String>>,
+    /// A mirror has read changes without a key, and has reported that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_keyless_changes: bool,
     /// The last request to realign the sink that a driver has accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) realignment: Option<u64>,

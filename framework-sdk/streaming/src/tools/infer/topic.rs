@@ -13,7 +13,8 @@ use super::{
 };
 use crate::connectors::kafka::ClientRuntime;
 use crate::connectors::registry::{
-    FieldDefault, MessagePart, PartSample, ReadError, SampledField, SchemaCache, TreeDecoder, find_schema_id,
+    DOUBTFUL_NULL_REMEDY, FieldDefault, MessagePart, PartSample, ReadError, SampledField, SchemaCache,
+    TreeDecoder, describe_doubtful_nulls, find_schema_id,
 };
 use crate::connectors::source::kafka::{Message, MessageDecoder, sample_messages};
 use crate::language::job::{
@@ -98,6 +99,7 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
     let plain = MessageDecoder::new(source, topic.format, &topic.taken);
     let mut trees =
         TreeDecoder::new(source, topic, &schemas, plain.parser()).map(|trees| trees.with_sink_of(job));
+    trees.iter_mut().for_each(TreeDecoder::watch_defaults);
 
     let mut bad = Vec::new();
     for message in messages.iter().filter(|message| !(topic.skip_tombstones && message.is_tombstone())) {
@@ -120,6 +122,10 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
         }
     }
     report.sampled_records = messages.len();
+
+    if let Some(trees) = &trees {
+        report.warnings.extend(list_change_warnings(trees, &topic.topic));
+    }
 
     // The sample need not have a deletion to show that one would fail.
     let keys = job.list_deletion_keys();
@@ -157,6 +163,26 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
         report.warnings.push(format!("no sampled message has the member `{column}`; check `source.columns`"));
     }
     Ok(())
+}
+
+/// Returns the ways in which the sampled change events may misrepresent their table.
+fn list_change_warnings(trees: &TreeDecoder<'_>, topic: &str) -> Vec<String> {
+    let findings = trees.collect_findings();
+    let mut warnings = Vec::from_iter(findings.describe_dropped_column(topic));
+    if !findings.doubtful_nulls.is_empty() {
+        warnings
+            .push(format!("{}; {DOUBTFUL_NULL_REMEDY}", describe_doubtful_nulls(&findings.doubtful_nulls)));
+    }
+
+    let defaulted = trees.list_defaulted_columns();
+    if !defaulted.is_empty() {
+        warnings.push(format!(
+            "no sampled change has a null in `{}`, so Kafka Connect may send the column's default instead; for its \
+             JSON converter, set `replace.null.with.default=false`",
+            defaulted.join("`, `")
+        ));
+    }
+    warnings
 }
 
 /// Returns a line of `[source]`.
@@ -311,7 +337,7 @@ impl Draft {
                 column.kind = Type::Decimal;
             }
             let format = column.time_format.as_ref().map(|format| format!(", format = {}", quote(format)));
-            let optional = if column.is_optional && !values.is_debezium { ", optional = true" } else { "" };
+            let optional = if column.is_optional || values.is_debezium { ", optional = true" } else { "" };
             let InferredColumn { name, kind, .. } = column;
             self.entries.push(format!(
                 "{{ name = {}, type = \"{kind}\"{}{optional} }}",

@@ -38,8 +38,12 @@ pub(super) fn read_output_rows(job: &Job, file: InputFile, max_rows: usize) -> i
         }
         SinkFormat::Lines | SinkFormat::Copy => {
             let null = if format == SinkFormat::Copy { "\\N" } else { "" };
-            let split =
-                |line: String| line.splitn(columns.len(), '\t').map(|text| field(text, null)).collect();
+
+            // A mirror's row ends with a stamp, which is no column.
+            let fields = columns.len() + usize::from(format == SinkFormat::Copy);
+            let split = |line: String| {
+                line.splitn(fields, '\t').take(columns.len()).map(|text| field(text, null)).collect()
+            };
             BufReader::new(content).lines().take(max_rows).map(|line| line.map(split)).collect()
         }
     }

@@ -195,6 +195,7 @@ fn read_meaning(schema: &Value, kind: &AvroType) -> Option<SemanticType> {
 
     let parameters = &schema["connect.parameters"];
     logical.or_else(|| {
-        SemanticType::from_connect(schema["connect.name"].as_str()?, parameters["scale"].as_str())
+        let size = parameters["scale"].as_str().or(parameters["length"].as_str());
+        SemanticType::from_connect(schema["connect.name"].as_str()?, size)
     })
 }

@@ -103,7 +103,7 @@ impl TreeDecoder<'_> {
         fields
     }
 
-    fn list_names(&self, index: usize) -> impl Iterator<Item = &str> {
+    pub(super) fn list_names(&self, index: usize) -> impl Iterator<Item = &str> {
         let aliases = &self.topic.decoding.fields[index].aliases;
         [&self.source.columns[index].name].into_iter().chain(aliases).map(String::as_str)
     }

@@ -30,7 +30,7 @@ impl LineConverter {
 }
 
 /// Returns a row as the input of a composite type. Unlike a cast, that parses each field exactly as `COPY` does.
-fn render_as_record(line: &str) -> String {
+pub(super) fn render_as_record(line: &str) -> String {
     let quote = |text: String| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\"\""));
     let fields: Vec<String> = split_fields(line).map(|field| field.map(quote).unwrap_or_default()).collect();
     format!("({})", fields.join(","))

@@ -7,6 +7,7 @@ use tepui_tls::find_tls_error;
 use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
+use super::rejections::ORDER_DEPENDENT_CODES;
 use super::sql;
 use super::unchanged::unquote_no_value;
 use crate::connectors::sink::{PublishError, Refused};
@@ -14,6 +15,8 @@ use crate::storage::FileFault;
 
 const CONNECTION_REMEDY: &str = "check the user, database, password and `sslmode`";
 const MAX_CONTEXT_BYTES: usize = 300;
+/// The SQLSTATE that a mirror raises for a truncate of rows that it has not written.
+pub(super) const UNKNOWN_ROWS_CODE: &str = "55T01";
 
 /// The SQLSTATEs and classes of them that say nothing against a row. The others are data exceptions (22), constraint
 /// violations (23), a view's check option (44), a value too large for an index (54000), and what triggers raise: P0, or
@@ -29,6 +32,8 @@ pub(super) const NOT_ROW_FAULTS: [&str; 44] = [
 pub(super) enum BatchError {
     /// The server rejected one of its rows.
     Row(Refused),
+    /// It rejected one because of another row, so the order of the rows may be at fault.
+    Conflict(Refused),
     Other(PublishError),
 }
 
@@ -36,10 +41,12 @@ impl BatchError {
     /// Returns the error of a job that does not continue without the row.
     pub(super) fn stop(self) -> PublishError {
         match self {
-            Self::Row(Refused { key, message }) => PublishError::permanent(
-                key,
-                format!("{message}, or set `source.on_bad_record` to `dead_letter` or `skip`"),
-            ),
+            Self::Row(Refused { key, message }) | Self::Conflict(Refused { key, message }) => {
+                PublishError::permanent(
+                    key,
+                    format!("{message}, or set `source.on_bad_record` to `dead_letter` or `skip`"),
+                )
+            }
             Self::Other(error) => error,
         }
     }
@@ -50,7 +57,11 @@ impl From<Error> for BatchError {
         match error.as_db_error() {
             Some(db_error) if is_row_fault(db_error.code().code()) => {
                 let key = job_key_for(db_error.code().code(), db_error.table()).unwrap_or("sink.table");
-                Self::Row(explain(db_error, key))
+                if ORDER_DEPENDENT_CODES.contains(db_error.code().code()) {
+                    Self::Conflict(explain(db_error, key))
+                } else {
+                    Self::Row(explain(db_error, key))
+                }
             }
             _ => Self::Other(error.into()),
         }
@@ -135,6 +146,7 @@ fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
     match (code, code.get(..2)?) {
         // Another client of a pooler has left a prepared statement behind. The next attempt uses another name.
         ("42P05", _) => None,
+        (UNKNOWN_ROWS_CODE, _) => Some("source.on_truncate"),
         // No unique index over these columns.
         ("42P10", _) => Some("sink.key"),
         // In the temporary table, only the key columns are NOT NULL.
@@ -153,6 +165,9 @@ fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
 /// Returns what an operator can do about a permanent error.
 fn suggest_remedy(key: &str, code: &str) -> &'static str {
     match (key, code) {
+        (_, UNKNOWN_ROWS_CODE) => {
+            "set it to \"delete_all\" to delete those too, or to \"skip\" to keep all rows"
+        }
         (_, "42P01") => "create the table, or set `sink.create = true`",
         (_, "28P01") => "check the user, and correct the password in its file or with `tepui secret set`",
         (_, "3F000") => "create the schema",

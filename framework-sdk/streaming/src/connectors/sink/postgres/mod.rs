@@ -18,6 +18,8 @@
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! rejections.rs applies a batch without the rows that the server rejects, and records those
+//! exchange.rs   applies rows that swap unique values
+//! mirror/       applies change events in the order of their log
 //! unchanged.rs  the values that a mirror keeps, because a change lacks them
 //! copy_text.rs  reads staged rows back
 //! error.rs      server errors → transient, a row's fault, or the job file key at fault
@@ -26,6 +28,8 @@
 mod copy_text;
 mod dates;
 mod error;
+mod exchange;
+mod mirror;
 mod publisher;
 mod rejections;
 mod session;
@@ -34,5 +38,6 @@ mod tls;
 mod unchanged;
 
 pub(crate) use copy_text::render_as_json;
+pub(crate) use mirror::WAITING_RETRY_INTERVAL;
 pub(crate) use publisher::{PostgresPublisher, find_key_inputs};
 pub(crate) use rejections::Rejection;

@@ -1,19 +1,16 @@
 //! Publisher of the PostgreSQL sink: writes a job's committed batches to its table. Any driver may retry any step.
 
-use std::collections::BTreeSet;
-use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::SinkExt as _;
+use tokio_postgres::config::LoadBalanceHosts;
 
 use super::copy_text::LineConverter;
 use super::dates::DateCheck;
 use super::error::BatchError;
+use super::mirror::{MirrorLoader, MirrorReport};
 use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
-use super::sql::{self, Statements};
-use super::unchanged::UnchangedFinder;
+use super::sql::{self, LoadedRows, Statements};
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::staged::StagedReader;
 use crate::language::job::{Job, OnBadRecord, PostgresTable, SinkTarget};
@@ -31,8 +28,10 @@ pub(crate) struct PostgresPublisher {
     staging: StorageLocation,
     statements: Statements,
     dates: DateCheck,
-    /// The columns, by position, in which the loaded batch has unchanged values. `None` unless the job is a mirror.
-    unchanged: Option<BTreeSet<usize>>,
+    /// `None` unless the job upserts change events.
+    mirror: Option<MirrorLoader>,
+    /// What the last transaction has loaded.
+    loaded: LoadedRows,
     /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
     session: Option<Session>,
     /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
@@ -50,11 +49,21 @@ pub(crate) struct PostgresPublisher {
 
 /// How a batch is loaded and applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Method {
+pub(super) enum Method {
     /// All rows or none, by one statement.
     Whole,
-    /// In ranges of rows, omitting those that the server rejects.
+    /// In ranges of rows, in their order, which finds those that the server rejects.
     InRanges,
+}
+
+impl Method {
+    /// Returns the statements that begin the transaction.
+    pub(super) fn begin(self, statements: &Statements, row_type: &str) -> String {
+        match self {
+            Self::Whole => statements.begin_batch(row_type),
+            Self::InRanges => rejections::begin_batch(statements, row_type),
+        }
+    }
 }
 
 /// A batch that is loaded into the temporary table of an open transaction. Dropping it rolls back.
@@ -78,7 +87,8 @@ impl PostgresPublisher {
             staging,
             statements,
             dates: DateCheck::new(job),
-            unchanged: job.is_mirror().then(BTreeSet::new),
+            mirror: MirrorLoader::new(job, target),
+            loaded: LoadedRows::default(),
             session: None,
             marked_batch: 0,
             apply_timeout: RESPONSE_TIMEOUT,
@@ -102,7 +112,7 @@ impl PostgresPublisher {
 
         let mut method = Method::Whole;
         let mut loaded = self.load_rows(register, method).await;
-        if self.omits_rejected_rows && matches!(loaded, Err(BatchError::Row(_))) {
+        if loaded.as_ref().is_err_and(|error| self.retries_in_ranges(error)) {
             method = Method::InRanges;
             loaded = self.load_rows(register, method).await;
         }
@@ -133,12 +143,34 @@ impl PostgresPublisher {
 
         let session = self.take_session().await?;
         let rows = session.query(&rejections::select_page(register, after)).await?;
-        self.session = Some(session);
 
         let invalid = || {
             PublishError::permanent("sink.url", format!("table {} has an invalid row", sql::REJECTION_TABLE))
         };
-        rows.iter().map(|row| Rejection::parse(row).ok_or_else(invalid)).collect()
+        let mut page: Vec<Rejection> =
+            rows.iter().map(Rejection::parse).collect::<Option<_>>().ok_or_else(invalid)?;
+
+        if let Some(mirror) = &self.mirror {
+            let staged = page.partition_point(|rejection| rejection.row <= count_rows(register));
+            mirror.complete_rejections(&session, register, &mut page[staged..]).await?;
+        }
+        self.session = Some(session);
+        Ok(page)
+    }
+
+    /// Returns the condition of a mirror after the last committed batch, which must be published.
+    pub(crate) async fn report_mirror(&mut self, register: &Register) -> Result<MirrorReport, PublishError> {
+        if self.mirror.is_none() {
+            return Ok(MirrorReport::default());
+        }
+
+        let session = self.take_session().await?;
+        let mut report = MirrorReport::default();
+        if let Some(mirror) = &mut self.mirror {
+            report = mirror.report(&session, register).await?;
+        }
+        self.session = Some(session);
+        Ok(report)
     }
 
     /// With `sink.create`, adds the job's columns that are not among `old_columns`. Any other column that the table
@@ -170,10 +202,21 @@ impl PostgresPublisher {
         Ok(())
     }
 
+    /// Returns whether a batch that has failed as a whole may succeed in ranges.
+    fn retries_in_ranges(&self, error: &BatchError) -> bool {
+        match error {
+            BatchError::Row(_) => self.omits_rejected_rows || self.mirror.is_some(),
+            BatchError::Conflict(_) => self.omits_rejected_rows || !self.target.key.is_empty(),
+            BatchError::Other(_) => false,
+        }
+    }
+
     fn explain(&self, error: BatchError) -> PublishError {
         match error {
             // The script has found that the table is at fault.
-            BatchError::Row(refused) if self.omits_rejected_rows => PublishError::Permanent(refused),
+            BatchError::Row(refused) | BatchError::Conflict(refused) if self.omits_rejected_rows => {
+                PublishError::Permanent(refused)
+            }
             error => error.stop(),
         }
     }
@@ -190,10 +233,19 @@ impl PostgresPublisher {
         }
     }
 
-    async fn open_session(&self, new_columns: &[(String, String)]) -> Result<Session, PublishError> {
+    async fn open_session(&mut self, new_columns: &[(String, String)]) -> Result<Session, PublishError> {
         // Some proxies accept a connection and then never respond.
-        await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements, new_columns)))
-            .await?
+        let open = Box::pin(Session::open(&self.target, &self.statements, new_columns));
+        let opened = await_response(OPEN_TIMEOUT, open).await.and_then(|opened| opened);
+
+        // A host that hangs must not hide the primary behind it at every attempt.
+        if opened.is_err() {
+            self.target.server.load_balance_hosts(LoadBalanceHosts::Random);
+        }
+
+        let session = opened?;
+        self.statements.target_columns = session.describe_columns(&self.statements.table).await?;
+        Ok(session)
     }
 
     /// Reads the marker and returns whether the last committed batch has been applied.
@@ -212,50 +264,45 @@ impl PostgresPublisher {
     /// Returns a session whose open transaction has the rows of the batch, if it has any, in a temporary table.
     async fn load_rows(&mut self, register: &Register, method: Method) -> Result<Session, BatchError> {
         let session = self.take_session().await?;
-        if method == Method::InRanges {
+        if method == Method::InRanges && self.omits_rejected_rows {
             session.create_if_missing(sql::REJECTION_TABLE, &rejections::create_table()).await?;
         }
-        if !register.committed.outputs.is_empty() {
+
+        self.loaded = LoadedRows { count: count_rows(register), ..LoadedRows::default() };
+        if let Some(mirror) = &mut self.mirror {
+            self.loaded =
+                Box::pin(mirror.load(&session, &self.statements, &self.staging, register, method)).await?;
+        } else if !register.committed.outputs.is_empty() {
             Box::pin(self.copy_rows(&session, register, method)).await?;
         }
         Ok(session)
     }
 
     async fn copy_rows(
-        &mut self,
+        &self,
         session: &Session,
         register: &Register,
         method: Method,
     ) -> Result<(), BatchError> {
-        let client = &session.client;
-        let (begin, copy) = match method {
-            Method::Whole => (self.statements.begin_batch(&session.row_type), self.statements.copy.clone()),
-            Method::InRanges => {
-                (rejections::begin_batch(&self.statements, &session.row_type), rejections::copy())
-            }
+        session.send(&method.begin(&self.statements, &session.row_type)).await?;
+        let statement = match method {
+            Method::Whole => self.statements.copy.clone(),
+            Method::InRanges => rejections::copy(),
         };
-        await_response(RESPONSE_TIMEOUT, client.batch_execute(&begin)).await??;
 
-        // The library copies only through a named statement. It is closed on return, within the transaction.
-        let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&copy)).await??;
-        let mut copy = pin!(await_response(RESPONSE_TIMEOUT, client.copy_in::<_, Bytes>(&statement)).await??);
+        let mut copy = session.start_copy(&statement).await?;
         let mut converter = LineConverter::default();
-        let mut finder = self.unchanged.is_some().then(UnchangedFinder::default);
         for file in &register.committed.outputs {
             let mut staged = StagedReader::open(&self.staging, file).await?;
             while let Some(mut chunk) = staged.next().await? {
-                if let Some(finder) = &mut finder {
-                    finder.scan(&chunk);
-                }
                 if method == Method::InRanges {
                     chunk = converter.convert(&chunk).into();
                 }
-                await_response(RESPONSE_TIMEOUT, copy.send(chunk)).await??;
+                copy.write(&chunk).await?;
             }
         }
-        self.unchanged = finder.map(|finder| finder.columns);
 
-        let copied = await_response(RESPONSE_TIMEOUT, copy.finish()).await??;
+        let copied = copy.finish().await?;
         let expected = count_rows(register);
         if copied != expected {
             let message = format!(
@@ -275,14 +322,14 @@ impl PostgresPublisher {
         register: &Register,
         method: Method,
     ) -> Result<(), BatchError> {
-        let rows = count_rows(register);
-        let unchanged = self.unchanged.clone().unwrap_or_default();
         let commit = match method {
-            Method::Whole => self.statements.commit_batch(register, rows, &unchanged),
-            Method::InRanges => rejections::commit_batch(&self.statements, register, rows, &unchanged),
+            Method::Whole => self.statements.commit_batch(register, &self.loaded),
+            Method::InRanges => {
+                rejections::commit_batch(&self.statements, register, &self.loaded, self.omits_rejected_rows)
+            }
         };
 
-        let limit = self.apply_timeout + Duration::from_millis(rows);
+        let limit = self.apply_timeout + Duration::from_millis(self.loaded.count);
         match await_response(limit, session.client.batch_execute(&commit)).await {
             Ok(response) => response?,
             Err(timed_out) => {
@@ -301,16 +348,20 @@ impl LoadedBatch<'_> {
     pub(crate) async fn apply(self) -> Result<(), PublishError> {
         let Self { publisher, session, register, method } = self;
         let mut applied = publisher.commit(session, register, method).await;
-        if publisher.omits_rejected_rows
-            && method == Method::Whole
-            && matches!(applied, Err(BatchError::Row(_)))
+        if method == Method::Whole && applied.as_ref().is_err_and(|error| publisher.retries_in_ranges(error))
         {
             applied = match publisher.load_rows(register, Method::InRanges).await {
                 Ok(session) => publisher.commit(session, register, Method::InRanges).await,
                 Err(error) => Err(error),
             };
         }
-        applied.map_err(|error| publisher.explain(error))?;
+        if let Err(error) = applied {
+            // The second load may have seen the effects of another driver that has published the batch.
+            let error = publisher.explain(error);
+            if !matches!(error, PublishError::Permanent(_)) || !publisher.is_published(register).await? {
+                return Err(error);
+            }
+        }
 
         if !publisher.uses_marker || publisher.is_published(register).await? {
             return Ok(());

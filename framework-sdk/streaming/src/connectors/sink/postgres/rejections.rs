@@ -13,16 +13,19 @@ use std::collections::BTreeSet;
 use tokio_postgres::SimpleQueryRow;
 
 use super::error::NOT_ROW_FAULTS;
-use super::sql::{REJECTION_TABLE, Statements, TEMP_TABLE, advance_marker, literal, quoted, quoted_list};
+use super::exchange::exchange_values;
+use super::sql::{
+    LoadedRows, REJECTION_TABLE, Statements, TEMP_TABLE, advance_marker, literal, quoted, quoted_list,
+};
 use super::unchanged::unquote_no_value;
 use crate::storage::register::Register;
 
 /// The temporary table of the rows, which are not parsed yet. The other one only lends its row type.
-const LINES_TABLE: &str = r#""tepui.lines""#;
+pub(super) const LINES_TABLE: &str = r#""tepui.lines""#;
 /// The text of a row of [`LINES_TABLE`]. It fails if the database's encoding lacks one of its characters.
-const LINE_TEXT: &str = "convert_from(line, 'UTF8')";
+pub(super) const LINE_TEXT: &str = "convert_from(line, 'UTF8')";
 /// Foreign key, unique and exclusion violations. A later row of the batch may resolve them.
-const ORDER_DEPENDENT_CODES: &str = "'23503', '23505', '23P01'";
+pub(super) const ORDER_DEPENDENT_CODES: &str = "'23503', '23505', '23P01'";
 /// How often those rows are tried again: once, since they may be valid together, and then while others are accepted.
 const MAX_EXTRA_PASSES: u32 = 8;
 const MAX_REASON_CHARS: u32 = 1000;
@@ -34,6 +37,8 @@ pub(crate) struct Rejection {
     /// Its number in the batch, from 1.
     pub(crate) row: u64,
     pub(crate) reason: String,
+    /// The row, if it is from an earlier batch.
+    pub(crate) line: Option<String>,
 }
 
 impl Rejection {
@@ -45,7 +50,7 @@ impl Rejection {
             Some(own) => own.to_owned(),
             None => format!("PostgreSQL rejected the row (SQLSTATE {}): {message}", row.get(1)?),
         };
-        Some(Self { row: row.get(0)?.parse().ok()?, reason })
+        Some(Self { row: row.get(0)?.parse().ok()?, reason, line: None })
     }
 }
 
@@ -83,20 +88,22 @@ pub(super) fn copy() -> String {
     format!("COPY pg_temp.{LINES_TABLE} (number, place, line) FROM STDIN")
 }
 
-/// Advances the marker if all `rows` are loaded, applies those that the server accepts, lists the others, and commits.
+/// Advances the marker if all rows are loaded, applies those that the server accepts, and commits. The others are
+/// listed if the job `omits_rejected_rows`, and else the first of them fails the batch.
 pub(super) fn commit_batch(
     statements: &Statements,
     register: &Register,
-    rows: u64,
-    unchanged: &BTreeSet<usize>,
+    loaded: &LoadedRows,
+    omits_rejected_rows: bool,
 ) -> String {
+    let LoadedRows { count: rows, unchanged, before, after } = loaded;
     let advance = advance_marker(register);
     let apply_range = apply_range(statements, unchanged);
     let is_table_fault = is_table_fault(statements);
     let select_retries = select_retries(statements);
-    let job = literal(&register.job);
-    let run = literal(register.run());
-    let batch = register.committed.batch;
+    let exchange_values = exchange_values(statements, &select_retries, unchanged);
+    let handle_rejections =
+        if omits_rejected_rows { list_rejections(register) } else { raise_rejection(&select_retries) };
 
     // The first range is empty. If even that fails, as in a statement trigger, no row is at fault.
     let script = format!(
@@ -108,11 +115,14 @@ pub(super) fn commit_batch(
             first_place bigint;
             last_place bigint;
             has_accepted boolean;
+            last_pass int := {MAX_EXTRA_PASSES};
+            has_exchanged boolean := false;
             error_detail text;
             error_column text;
         BEGIN
             {advance} AND (SELECT count(*) FROM pg_temp.{LINES_TABLE}) = {rows};
             IF NOT FOUND THEN RETURN; END IF;
+            {before}
             SET CONSTRAINTS ALL IMMEDIATE;
             LOOP
                 first_place := 1;
@@ -137,7 +147,14 @@ pub(super) fn commit_batch(
                     END;
                 END LOOP;
 
-                EXIT WHEN (this_pass > 0 AND NOT has_accepted) OR this_pass = {MAX_EXTRA_PASSES};
+                IF (this_pass > 0 AND NOT has_accepted) OR this_pass = last_pass THEN
+                    EXIT WHEN has_exchanged;
+                    has_exchanged := true;
+                    has_accepted := false;
+                    {exchange_values}
+                    EXIT WHEN NOT has_accepted;
+                    last_pass := this_pass + {MAX_EXTRA_PASSES};
+                END IF;
                 this_pass := this_pass + 1;
                 UPDATE pg_temp.{LINES_TABLE} AS lines SET pass = this_pass, place = retried.new_place, code = NULL
                     FROM (SELECT pass, place, row_number() OVER (ORDER BY number) AS new_place
@@ -147,12 +164,33 @@ pub(super) fn commit_batch(
                 range_rows := pass_rows;
             END LOOP;
 
-            INSERT INTO {REJECTION_TABLE} (job, run, batch, number, code, reason)
-                SELECT {job}, {run}, {batch}, number, code, reason FROM pg_temp.{LINES_TABLE} WHERE code IS NOT NULL;
+            {after}
+            {handle_rejections}
         END"
     );
 
     format!("DO {}; COMMIT", literal(&script))
+}
+
+fn list_rejections(register: &Register) -> String {
+    format!(
+        "INSERT INTO {REJECTION_TABLE} (job, run, batch, number, code, reason) \
+         SELECT {}, {}, {}, number, code, reason FROM pg_temp.{LINES_TABLE} WHERE code IS NOT NULL;",
+        literal(&register.job),
+        literal(register.run()),
+        register.committed.batch
+    )
+}
+
+/// Raises the error of the first rejected row. A conflict does not count if a later row has replaced it.
+fn raise_rejection(retries: &str) -> String {
+    format!(
+        "DECLARE failed record; BEGIN
+            SELECT code, reason INTO failed FROM pg_temp.{LINES_TABLE} WHERE code NOT IN ({ORDER_DEPENDENT_CODES})
+                OR number IN (SELECT number FROM ({retries}) AS retries) ORDER BY number LIMIT 1;
+            IF FOUND THEN RAISE USING ERRCODE = failed.code, MESSAGE = failed.reason; END IF;
+        END;"
+    )
 }
 
 /// Returns the statements that apply the rows from `first_place` to `last_place`.

@@ -3,15 +3,19 @@
 //! TCP keepalives detect a host that has vanished. A server that hangs, or that has vanished behind a pooler, is
 //! detected by a timeout on every response.
 
+use std::pin::Pin;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::SinkExt as _;
 use tepui_tls::find_tls_error;
 use tokio::task::JoinSet;
-use tokio_postgres::config::Host;
+use tokio_postgres::config::{Host, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Config, Error, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Client, Config, CopyInSink, Error, SimpleQueryMessage, SimpleQueryRow};
 
-use super::sql::{self, Statements};
+use super::error::BatchError;
+use super::sql::{self, Statements, TargetColumns};
 use super::tls::TlsConnector;
 use crate::connectors::sink::PublishError;
 use crate::language::job::{PostgresTable, SslMode, load_password, sink_password_key};
@@ -22,6 +26,9 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Longer than the lock timeout, whose error is more informative.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// For a statement whose time grows with the size of a table.
+const LONG_RESPONSE_TIMEOUT: Duration = Duration::from_hours(1);
+const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Advisory lock key that keeps concurrent drivers from creating the same table twice.
 const CREATE_TABLES_LOCK: i64 = 0x7465_7075_6931;
 
@@ -53,6 +60,8 @@ impl Session {
         if server.get_application_name().is_none() {
             server.application_name("tepui");
         }
+        // A standby has an old marker, and takes no rows.
+        server.target_session_attrs(TargetSessionAttrs::ReadWrite);
         if let Some(path) = &target.password_file {
             let password = load_password(path)
                 .await
@@ -60,7 +69,11 @@ impl Session {
             server.password(password);
         }
 
-        let mut session = Self::negotiate(server, target).await?;
+        // The library's timeout does not cover a host that accepts the connection and then hangs.
+        let hosts = server.get_hosts().len().max(server.get_hostaddrs().len()) as u32;
+        let per_host = server.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
+        let limit = if hosts > 1 { per_host.saturating_mul(hosts) } else { LONG_RESPONSE_TIMEOUT };
+        let mut session = await_response(limit, Self::negotiate(server, target)).await??;
         session.create_tables(statements).await?;
         for (name, add_column) in new_columns {
             session.add_if_missing(&statements.table, name, add_column).await?;
@@ -85,9 +98,44 @@ impl Session {
 
     /// Like [`Self::run_transaction`], but returns all rows of the last query.
     pub(super) async fn query(&self, statements: &str) -> Result<Vec<SimpleQueryRow>, PublishError> {
+        self.send(&sql::wrap_in_transaction(statements)).await
+    }
+
+    pub(super) async fn run_long_transaction(&self, statements: &str) -> Result<(), PublishError> {
         let text = sql::wrap_in_transaction(statements);
+        Ok(await_response(LONG_RESPONSE_TIMEOUT, self.client.batch_execute(&text)).await??)
+    }
+
+    pub(super) async fn describe_columns(&self, table: &str) -> Result<TargetColumns, PublishError> {
+        // Servers before version 12 have no `attgenerated`.
+        let select = format!(
+            "SELECT attname, attidentity FROM pg_attribute WHERE attrelid = {}::regclass AND attnum > 0 \
+             AND NOT attisdropped AND coalesce(to_jsonb(pg_attribute) ->> 'attgenerated', '') = '' ORDER BY attnum",
+            sql::literal(table)
+        );
+
+        let mut columns = TargetColumns::default();
+        for row in self.query(&select).await? {
+            let name = row.get(0).unwrap_or_default();
+            columns.stored.push(name.to_owned());
+            if row.get(1) == Some("a") {
+                columns.identities.push(name.to_owned());
+            }
+        }
+        Ok(columns)
+    }
+
+    /// Starts a `COPY … FROM STDIN` in the open transaction.
+    pub(super) async fn start_copy(&self, copy: &str) -> Result<CopyWriter, BatchError> {
+        let statement = await_response(RESPONSE_TIMEOUT, self.client.prepare(copy)).await??;
+        let sink = await_response(RESPONSE_TIMEOUT, self.client.copy_in::<_, Bytes>(&statement)).await??;
+        Ok(CopyWriter { sink: Box::pin(sink), buffer: Vec::new(), _statement: statement })
+    }
+
+    /// Sends statements as they are, and returns the rows of the last query.
+    pub(super) async fn send(&self, text: &str) -> Result<Vec<SimpleQueryRow>, PublishError> {
         let mut rows = Vec::new();
-        for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(&text)).await?? {
+        for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(text)).await?? {
             match message {
                 SimpleQueryMessage::RowDescription(_) => rows.clear(),
                 SimpleQueryMessage::Row(row) => rows.push(row),
@@ -168,6 +216,35 @@ impl Session {
                 .await?;
         }
         Ok(())
+    }
+}
+
+/// A `COPY` in progress.
+pub(super) struct CopyWriter {
+    sink: Pin<Box<CopyInSink<Bytes>>>,
+    buffer: Vec<u8>,
+    /// The library copies only through a named statement. It is closed on drop, within the transaction.
+    _statement: tokio_postgres::Statement,
+}
+
+impl CopyWriter {
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), BatchError> {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= COPY_CHUNK_BYTES {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of rows that the server has received.
+    pub(super) async fn finish(mut self) -> Result<u64, BatchError> {
+        self.flush().await?;
+        Ok(await_response(RESPONSE_TIMEOUT, self.sink.as_mut().finish()).await??)
+    }
+
+    async fn flush(&mut self) -> Result<(), BatchError> {
+        let chunk = Bytes::from(std::mem::take(&mut self.buffer));
+        Ok(await_response(RESPONSE_TIMEOUT, self.sink.send(chunk)).await??)
     }
 }
 

@@ -28,6 +28,26 @@ pub(super) const REJECTION_TABLE: &str = "tepui_stream_rejected";
 /// dot. Earlier releases leave `tepui_stream_rows` in the sessions of a pooler.
 pub(super) const TEMP_TABLE: &str = r#""tepui.batch""#;
 
+/// What the catalog says about the target's columns.
+#[derive(Default)]
+pub(super) struct TargetColumns {
+    /// Those that are not computed from others.
+    pub(super) stored: Vec<String>,
+    /// Those that are `GENERATED ALWAYS AS IDENTITY`, which an insert can set, but no update.
+    pub(super) identities: Vec<String>,
+}
+
+/// What an open transaction has loaded.
+#[derive(Default)]
+pub(super) struct LoadedRows {
+    pub(super) count: u64,
+    /// The positions of the columns in which a mirror's rows have unchanged values.
+    pub(super) unchanged: BTreeSet<usize>,
+    /// A mirror's statements in PL/pgSQL, for before and after the rows are applied.
+    pub(super) before: String,
+    pub(super) after: String,
+}
+
 /// The statements that depend on the job.
 pub(super) struct Statements {
     /// The quoted name of the target table.
@@ -42,13 +62,14 @@ pub(super) struct Statements {
     /// The names of the columns that are written to the target.
     pub(super) written: Vec<String>,
     /// The names of the columns of a staged row.
-    staged: Vec<String>,
+    pub(super) staged: Vec<String>,
     pub(super) key: Vec<String>,
     /// The quoted name of the column of `sink.delete_when`.
-    deletion: Option<String>,
+    pub(super) deletion: Option<String>,
     /// The select list that gives the temporary table the job's columns, in their order.
     temp_columns: String,
-    conflict_clause: String,
+    /// As of the last session.
+    pub(super) target_columns: TargetColumns,
     uses_marker: bool,
 }
 
@@ -64,12 +85,6 @@ impl Statements {
         let temp_column = |column: &Column| {
             let name = quoted(&column.name);
             if is_written(column) { name } else { format!("NULL::boolean AS {name}") }
-        };
-        let conflict_clause = if target.key.is_empty() {
-            String::new()
-        } else {
-            let key = quoted_list(target.key.iter().map(String::as_str));
-            format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, &written))
         };
 
         let add_column = |Column { name, kind }: &Column| {
@@ -90,7 +105,7 @@ impl Statements {
             key: target.key.clone(),
             deletion: target.delete_when.as_deref().map(quoted),
             temp_columns: columns.iter().map(temp_column).collect::<Vec<_>>().join(", "),
-            conflict_clause,
+            target_columns: TargetColumns::default(),
             uses_marker,
             table,
         }
@@ -119,15 +134,24 @@ impl Statements {
         text
     }
 
-    /// Advances the marker and applies the rows if all `rows` of them are loaded, and commits. A batch without output
+    /// Advances the marker and applies the rows if all of them are loaded, and commits. A batch without output
     /// needs no [`Self::begin_batch`].
-    pub(super) fn commit_batch(&self, register: &Register, rows: u64, unchanged: &BTreeSet<usize>) -> String {
+    pub(super) fn commit_batch(&self, register: &Register, loaded: &LoadedRows) -> String {
+        let LoadedRows { count, unchanged, before, after } = loaded;
         let advance = advance_marker(register);
+        let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {count}");
+        if !after.is_empty() {
+            let apply = self.apply_rows(Vec::new(), &format!("pg_temp.{TEMP_TABLE}"), unchanged);
+            let script = format!(
+                "#variable_conflict use_column
+                BEGIN {advance} AND {is_complete}; IF NOT FOUND THEN RETURN; END IF; {before} {apply}; {after} END"
+            );
+            return format!("DO {}; COMMIT", literal(&script));
+        }
         if register.committed.outputs.is_empty() {
             return wrap_in_transaction(&advance);
         }
 
-        let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {rows}");
         let marker = format!("marker AS ({advance} AND {is_complete} RETURNING batch)");
         let condition = if self.uses_marker { " WHERE EXISTS (SELECT FROM marker)" } else { "" };
         let source = format!("pg_temp.{TEMP_TABLE}{condition}");
@@ -155,9 +179,8 @@ impl Statements {
             _ if self.key.is_empty() => format!("SELECT {names} FROM {source}"),
             None => select_latest(&names),
             Some(deletion) => {
-                let matches = |name: &String| format!(" AND target.{0} = latest.{0}", quoted(name));
-                let same_key: String = self.key.iter().map(matches).collect();
-                let stored_row = format!("FROM {table} AS target WHERE true{same_key}");
+                let same_key = self.match_keys("target", "latest");
+                let stored_row = format!("FROM {table} AS target WHERE {same_key}");
                 let select = |name: &String| match unchanged
                     .iter()
                     .find(|position| self.staged[**position] == *name)
@@ -172,9 +195,13 @@ impl Statements {
 
                 let latest = select_latest(&format!("{}, {deletion}", latest.join(", ")));
                 queries.push(format!("latest AS ({latest})"));
+
+                // A row with another identity was deleted and inserted again.
+                let differs = |name: &String| format!(" OR target.{0} <> latest.{0}", quoted(name));
+                let is_replaced: String = self.list_fixed_columns().map(differs).collect();
                 queries.push(format!(
-                    "deleted AS (DELETE FROM {table} AS target USING latest WHERE latest.{deletion}{same_key} \
-                     RETURNING 1)"
+                    "deleted AS (DELETE FROM {table} AS target USING latest \
+                     WHERE (latest.{deletion}{is_replaced}) AND {same_key} RETURNING 1)"
                 ));
                 // Counting the deletions runs them first, so a new row may take a unique value of a deleted one.
                 format!(
@@ -185,7 +212,55 @@ impl Statements {
         };
 
         let with = if queries.is_empty() { String::new() } else { format!("WITH {} ", queries.join(", ")) };
-        format!("{with}INSERT INTO {table} ({names}) {rows}{}", self.conflict_clause)
+        format!(
+            "{with}INSERT INTO {table} AS stored ({names}) OVERRIDING SYSTEM VALUE {rows}{}",
+            self.conflict_clause()
+        )
+    }
+
+    /// Returns the condition that two rows have the same key.
+    pub(super) fn match_keys(&self, left: &str, right: &str) -> String {
+        let matches = |name: &String| format!("{left}.{0} = {right}.{0}", quoted(name));
+        self.key.iter().map(matches).collect::<Vec<_>>().join(" AND ")
+    }
+
+    /// Returns the written columns beside the key that no update can set.
+    fn list_fixed_columns(&self) -> impl Iterator<Item = &String> {
+        self.target_columns
+            .identities
+            .iter()
+            .filter(|name| self.written.contains(name) && !self.key.contains(name))
+    }
+
+    fn conflict_clause(&self) -> String {
+        if self.key.is_empty() {
+            return String::new();
+        }
+
+        let key = quoted_list(self.key.iter().map(String::as_str));
+        let is_updated =
+            |name: &&String| !self.key.contains(name) && !self.target_columns.identities.contains(name);
+        let assign = |name: &String| format!("{0} = excluded.{0}", quoted(name));
+        let mut set: Vec<String> = self.written.iter().filter(is_updated).map(assign).collect();
+
+        // Plain SQL cannot raise an error, so a cast of the message rejects the row.
+        let check_identity = |name: &String| {
+            format!(
+                "CASE WHEN stored.{0} = excluded.{0} THEN true ELSE ({1} || excluded.{0})::int = 0 END",
+                quoted(name),
+                literal(&format!("`{name}` is GENERATED ALWAYS, so it cannot change to "))
+            )
+        };
+        let checks: Vec<String> = self.list_fixed_columns().map(check_identity).collect();
+        let condition =
+            if checks.is_empty() { String::new() } else { format!(" WHERE {}", checks.join(" AND ")) };
+        if set.is_empty() {
+            if checks.is_empty() {
+                return format!(" ON CONFLICT ({key}) DO NOTHING");
+            }
+            set.push(assign(&self.key[0]));
+        }
+        format!(" ON CONFLICT ({key}) DO UPDATE SET {}{condition}", set.join(", "))
     }
 }
 
@@ -213,7 +288,8 @@ pub(super) fn select_marker(register: &Register) -> String {
          FROM {MARKER_TABLE} WHERE job = {job}"
     );
     if register.committed.batch > 1 {
-        return select;
+        // A standby, to which a pooler may lead at any time, refuses even an update of no row.
+        return format!("UPDATE {MARKER_TABLE} SET batch = batch WHERE false; {select}");
     }
 
     let run = literal(register.run());
@@ -254,15 +330,6 @@ fn create_table(table: &str, target: &PostgresTable, columns: &[Column]) -> Stri
         parts.push_str(&format!(", PRIMARY KEY ({})", quoted_list(target.key.iter().map(String::as_str))));
     }
     format!("CREATE TABLE IF NOT EXISTS {table} ({parts})")
-}
-
-fn conflict_action(target: &PostgresTable, columns: &[Column]) -> String {
-    let set: Vec<String> = columns
-        .iter()
-        .filter(|column| !target.key.contains(&column.name))
-        .map(|column| format!("{0} = excluded.{0}", quoted(&column.name)))
-        .collect();
-    if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) }
 }
 
 pub(super) fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {

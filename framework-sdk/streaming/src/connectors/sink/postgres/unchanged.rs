@@ -83,7 +83,7 @@ impl UnchangedColumn<'_> {
 }
 
 /// Returns the test for an unchanged value.
-fn is_unchanged(column: &str) -> String {
+pub(super) fn is_unchanged(column: &str) -> String {
     format!("({column}::text IN ({})) IS TRUE", list_unchanged_forms().map(|form| literal(&form)).join(", "))
 }
 

@@ -28,6 +28,8 @@ pub(super) struct PartitionBacklog {
     /// Maximum number of messages in the next batch. Without a survey, that many offsets are read.
     pub(super) share: u64,
     pub(super) survey: Option<Survey>,
+    /// It gets only what the other partitions leave of a batch.
+    pub(super) is_deferred: bool,
 }
 
 impl PartitionBacklog {
@@ -105,6 +107,7 @@ pub(super) fn list_backlogs(
             at,
             share: 0,
             survey: None,
+            is_deferred: false,
         });
     }
     Ok(backlogs)
@@ -112,8 +115,10 @@ pub(super) fn list_backlogs(
 
 /// Divides `records` among the partitions, and forgets their surveys. Those past `horizon` get what the others leave.
 pub(super) fn divide(backlogs: &mut [PartitionBacklog], records: u64, horizon: Horizon) {
-    backlogs.sort_by_key(|backlog| horizon.is_passed(backlog.reached_ms()));
-    let count = backlogs.partition_point(|backlog| !horizon.is_passed(backlog.reached_ms()));
+    let is_ahead =
+        |backlog: &PartitionBacklog| backlog.is_deferred || horizon.is_passed(backlog.reached_ms());
+    backlogs.sort_by_key(is_ahead);
+    let count = backlogs.partition_point(|backlog| !is_ahead(backlog));
     let (behind, ahead) = backlogs.split_at_mut(count);
 
     let left = divide_equally(behind, records);

@@ -82,6 +82,10 @@ pub(crate) struct KafkaEnumerator {
     /// Started by the first commit, if the job has a `mirror_group`.
     mirror: Option<GroupMirror>,
     watcher: TopicWatcher,
+    /// The partitions with changes that wait in the sink for those of others.
+    deferred: Vec<i32>,
+    /// When the sink needs a batch to try them again, even without input.
+    retry_at: Option<Instant>,
 }
 
 impl KafkaEnumerator {
@@ -100,6 +104,8 @@ impl KafkaEnumerator {
             aligner: PartitionAligner::new(job),
             mirror: None,
             watcher: TopicWatcher::default(),
+            deferred: Vec::new(),
+            retry_at: None,
         }
     }
 
@@ -154,6 +160,12 @@ impl KafkaEnumerator {
         self.verified_at = Some(started_at);
         let mut ranges = plan.slots.iter().flatten();
         ranges.any(|range| check.shared_ends.get(&range.file).is_some_and(|end| *end < range.end))
+    }
+
+    /// Reads `partitions` after the others. If there are any, the first scan from `retry_at` on must be committed.
+    pub(crate) fn defer(&mut self, partitions: Vec<i32>, retry_at: Instant) {
+        self.retry_at = (!partitions.is_empty()).then_some(retry_at);
+        self.deferred = partitions;
     }
 
     /// Learns from a batch what offsets do not tell: how many of them are `absent`, and how large messages are.
@@ -262,6 +274,8 @@ impl KafkaEnumerator {
         }
         self.findings = Some(ScanFindings { started_at, epochs: check.epochs, truncations, gaps });
 
+        scan.must_commit |= self.retry_at.take_if(|at| *at <= Instant::now()).is_some();
+
         // A later driver would find another start or end, so they are stored even if there is nothing to read.
         scan.must_commit |= is_first_scan && (self.topic.from == Begin::Latest || self.topic.start.is_some());
         if self.end == InputEnd::Pending {
@@ -314,6 +328,10 @@ impl KafkaEnumerator {
 
     /// Gives each backlog its share of a batch, with a survey if the offsets say too little.
     async fn divide(&mut self, backlogs: &mut [PartitionBacklog], limits: ScanLimits) {
+        for backlog in &mut *backlogs {
+            backlog.is_deferred = self.deferred.contains(&backlog.partition);
+        }
+
         let estimate = limits.bytes / self.message_bytes.unwrap_or(DEFAULT_MESSAGE_BYTES);
         let records = limits.records.min(estimate).max(1);
         let readable: u64 = backlogs.iter().map(|backlog| backlog.readable).sum();

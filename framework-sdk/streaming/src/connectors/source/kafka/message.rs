@@ -27,6 +27,7 @@ pub(crate) struct Message {
     schema_headers: Option<Box<SchemaHeaders>>,
     /// Set for the first record of a received request: its sender, which is empty without a number.
     pub(crate) begins_request_of: Option<Box<str>>,
+    changes_key: bool,
 }
 
 impl From<ConsumerRecord> for Message {
@@ -39,6 +40,7 @@ impl From<ConsumerRecord> for Message {
             value: record.value,
             schema_headers: SchemaHeaders::find(&record.headers),
             begins_request_of: None,
+            changes_key: record.headers.iter().any(|(name, _)| name == "__debezium.oldkey"),
         }
     }
 }
@@ -59,7 +61,17 @@ impl Message {
             value,
             schema_headers: None,
             begins_request_of: None,
+            changes_key: false,
         }
+    }
+
+    pub(crate) fn partition(&self) -> i32 {
+        self.partition
+    }
+
+    /// Returns whether it is the insert that Debezium makes of an update of the primary key.
+    pub(crate) fn changes_key(&self) -> bool {
+        self.changes_key
     }
 
     pub(crate) fn value(&self) -> Option<&[u8]> {
@@ -244,7 +256,7 @@ mod tests {
             timestamp_ms: 5,
             key: Some(Bytes::from_static(b"key")),
             value: value.map(|text| Bytes::from_static(text.as_bytes())),
-            schema_headers: None,
+            ..Message::from_parts(None, None)
         };
         MessageDecoder::new(&job.source, topic.format, &topic.taken).decode(&message)
     }

@@ -48,6 +48,6 @@ fn partition_name(topic: &str, partition: i32) -> String {
 }
 
 /// Returns the partition number from a name made by [`partition_name`].
-fn parse_partition(name: &str) -> Option<i32> {
+pub(crate) fn parse_partition(name: &str) -> Option<i32> {
     name.rsplit_once('-')?.1.parse().ok()
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use reqwest::Url;
 
-pub(crate) use self::changes::{Debezium, UNCHANGED_VALUE, list_unchanged_forms};
+pub(crate) use self::changes::{Debezium, MirrorKey, OnTruncate, UNCHANGED_VALUE, list_unchanged_forms};
 pub(crate) use self::identity::{FieldIdentity, WHOLE_MESSAGE};
 pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;

@@ -100,6 +100,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let old = extension.signature.replace(signature.clone());
         if let Some(old) = &old {
             self.check_output_columns(&old.output);
+            self.check_changed_mirror(old, &signature);
         }
 
         let has_same_columns = old.is_some_and(|old| !old.list_changes(&signature).contains(&SOURCE_COLUMNS));

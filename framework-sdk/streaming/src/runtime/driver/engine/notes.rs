@@ -41,6 +41,7 @@ impl<S, X, P> Engine<S, X, P> {
         let final_rows = if register.finished { last_rows } else { 0 };
         notes.extend(job.describe_final_rows(register.totals.output_rows > final_rows));
         notes.extend(job.sink.warnings());
+        notes.extend(job.check_partial_key());
         notes.extend(job.change_stream_warnings().into_iter().take(1));
         notes.extend(list_output_notes(job, &register.totals, extension.waiting_output.as_ref()));
         notes.extend(job.describe_outdated_rules());

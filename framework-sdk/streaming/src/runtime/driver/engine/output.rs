@@ -201,7 +201,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn count_rejected_rows(&mut self) -> Result<(), EngineError> {
         let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
-        if self.extension.rejections_counted || self.register.committed.outputs.is_empty() {
+        // A mirror can reject a change that has waited since an earlier batch.
+        let has_rows = !self.register.committed.outputs.is_empty() || self.setup.job.upserts_changes();
+        if self.extension.rejections_counted || !has_rows {
             return Ok(());
         }
 
@@ -211,6 +213,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if rejected.count == 0 {
             return Ok(());
         }
+
+        self.report_skipped_change("changes that the table has rejected");
 
         // The count follows the dead letters, because it tells later drivers that those are stored.
         let mut register = self.register.clone();

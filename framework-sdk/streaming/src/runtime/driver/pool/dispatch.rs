@@ -402,6 +402,7 @@ mod tests {
             drift: Vec::new(),
             memory_bytes: 0,
             samples: Vec::new(),
+            changes: Default::default(),
             is_deduplicated: false,
             delta: None,
             output: None,

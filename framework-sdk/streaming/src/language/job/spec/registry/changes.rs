@@ -23,10 +23,33 @@ pub(crate) fn list_unchanged_forms() -> [String; 3] {
 /// Settings of a source whose messages are Debezium's change events.
 #[derive(Clone, Debug)]
 pub(crate) struct Debezium {
-    /// Whether a truncate is filtered out instead of stopping the job.
-    pub(crate) skips_truncates: bool,
+    /// By default, a mirror applies a truncate, and any other job stops.
+    pub(crate) on_truncate: Option<OnTruncate>,
+    /// Whether the timestamps of messages order the changes that the log does not.
+    pub(crate) trusts_timestamps: bool,
+    /// Whether a column that the source table no longer has is null.
+    pub(crate) allows_dropped_columns: bool,
     /// The placeholder for a value that the database did not log. If empty, nothing counts as one.
     pub(crate) unavailable_value: String,
+}
+
+/// What a job does when its source table is truncated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnTruncate {
+    Fail,
+    Skip,
+    /// A mirror deletes its older rows. It stops if the table has rows that it has not written.
+    Apply,
+    /// It deletes those too.
+    DeleteAll,
+}
+
+/// The columns of the source, by index, that account for the fields of a message's key in a mirror.
+pub(crate) struct MirrorKey {
+    /// Those from which `sink.key` is computed.
+    pub(crate) columns: Vec<usize>,
+    /// Those by which the job selects changes, such as those of one tenant.
+    pub(crate) filtered: Vec<usize>,
 }
 
 impl Debezium {
@@ -39,8 +62,28 @@ impl Debezium {
             section.report("envelope", "needs `format` to be `json`, `avro` or `json_schema`");
         }
         let unavailable_value = section.optional_text("unavailable_value");
+        let truncates = [
+            ("fail", OnTruncate::Fail),
+            ("skip", OnTruncate::Skip),
+            ("apply", OnTruncate::Apply),
+            ("delete_all", OnTruncate::DeleteAll),
+        ];
         Some(Self {
-            skips_truncates: section.choice("on_truncate", &[("fail", false), ("skip", true)], Some(false)),
+            on_truncate: section.choice(
+                "on_truncate",
+                &truncates.map(|(name, action)| (name, Some(action))),
+                Some(None),
+            ),
+            trusts_timestamps: section.choice(
+                "on_unknown_order",
+                &[("fail", false), ("timestamp", true)],
+                Some(false),
+            ),
+            allows_dropped_columns: section.choice(
+                "on_dropped_column",
+                &[("fail", false), ("null", true)],
+                Some(false),
+            ),
             unavailable_value: unavailable_value.unwrap_or_else(|| "__debezium_unavailable_value".to_owned()),
         })
     }
@@ -64,6 +107,14 @@ impl Job {
     /// whose keys overlap.
     pub(crate) fn check_mirror(&self) -> Result<(), JobError> {
         let Input::Kafka(topic) = &self.source.input else { return Ok(()) };
+        let on_truncate = topic.decoding.debezium.as_ref().and_then(|debezium| debezium.on_truncate);
+        if matches!(on_truncate, Some(OnTruncate::Apply | OnTruncate::DeleteAll)) && !self.applies_truncates()
+        {
+            let problem =
+                "only a PostgreSQL sink with `delete_when`, in a job without state, can apply a truncate";
+            return Err(JobError::single("source.on_truncate", problem.to_owned()));
+        }
+
         let SinkTarget::Postgres(table) = &self.sink.target else { return Ok(()) };
         let Some(marker) = topic.taken.iter().position(|part| *part == Taken::Deleted) else { return Ok(()) };
         if table.delete_when.is_none() || self.aggregate.is_some() {
@@ -94,9 +145,52 @@ impl Job {
             && matches!(&self.sink.target, SinkTarget::Postgres(table) if table.delete_when.is_some())
     }
 
+    /// Returns whether each change event becomes an upsert or a deletion in PostgreSQL.
+    pub(crate) fn upserts_changes(&self) -> bool {
+        matches!(&self.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some())
+            && matches!(&self.sink.target, SinkTarget::Postgres(table) if !table.key.is_empty())
+            && !self.has_keyed_state()
+    }
+
+    /// Returns whether the sink needs the order of the changes. A log of them, with a key such as the offset, does not.
+    pub(crate) fn stamps_changes(&self) -> bool {
+        let Input::Kafka(topic) = &self.source.input else { return false };
+        let is_log = || {
+            let key = self.trace_changes().unwrap_or_default().key;
+            key.iter().any(|index| topic.taken[*index] == Taken::Offset)
+        };
+        self.upserts_changes() && (self.is_mirror() || !is_log())
+    }
+
+    pub(crate) fn applies_truncates(&self) -> bool {
+        let Input::Kafka(topic) = &self.source.input else { return false };
+        let on_truncate = topic.decoding.debezium.as_ref().and_then(|debezium| debezium.on_truncate);
+        self.is_mirror()
+            && self.upserts_changes()
+            && !matches!(on_truncate, Some(OnTruncate::Fail | OnTruncate::Skip))
+    }
+
+    /// Returns `None` unless the job is a mirror whose key can be traced to the source.
+    pub(crate) fn trace_mirror_key(&self) -> Option<MirrorKey> {
+        if !self.is_mirror() || self.aggregate.is_some() {
+            return None;
+        }
+
+        let lineage = self.trace_changes()?;
+        let filtered = lineage.drops.into_iter().flat_map(|(_, inputs)| inputs).collect();
+        Some(MirrorKey { columns: Vec::from_iter(lineage.key), filtered })
+    }
+
     /// Returns the source's columns, by index, that may be [`UNCHANGED_VALUE`]: the job only copies them, and the
     /// mirror gets every change of a row.
     pub(crate) fn list_keepable_columns(&self) -> Vec<usize> {
+        let mut columns = self.list_copied_columns();
+        columns.retain(|index| matches!(self.source.columns[*index].kind, Type::Text | Type::Json));
+        columns
+    }
+
+    /// Like [`Self::list_keepable_columns`], for columns of any type.
+    pub(crate) fn list_copied_columns(&self) -> Vec<usize> {
         let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
         if !self.is_mirror() || self.has_keyed_state() || self.operators.iter().any(Operator::fans_out) {
             return Vec::new();
@@ -108,13 +202,13 @@ impl Job {
             return Vec::new();
         }
 
-        let is_keepable = |index: &usize| {
-            matches!(self.source.columns[*index].kind, Type::Text | Type::Json)
+        let is_copied = |index: &usize| {
+            self.source.event_time.as_ref().is_none_or(|time| time.column != self.source.columns[*index].name)
                 && topic.taken[*index] == Taken::Value
                 && !is_key(index)
                 && !lineage.computed.contains(index)
         };
-        (0..topic.taken.len()).filter(is_keepable).collect()
+        (0..topic.taken.len()).filter(is_copied).collect()
     }
 
     /// Follows the columns of the source through the operators. Returns `None` if a function hides their way.
@@ -244,6 +338,12 @@ impl Job {
             )),
             _ if !self.keeps_column(marker) => warnings
                 .push(format!("sink: the output lacks `{marker}`, so a deletion looks like an update to nulls")),
+            SinkTarget::Table(_) => {}
+            _ if !topic.skip_tombstones => warnings.push(
+                "source.skip_tombstones: a tombstone follows each deletion, which is therefore written twice; set it \
+                 to true"
+                    .to_owned(),
+            ),
             _ => {}
         }
         warnings

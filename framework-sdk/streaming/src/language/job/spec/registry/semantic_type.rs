@@ -31,6 +31,8 @@ pub(crate) enum SemanticType {
     Json,
     /// Bytes, which JSON has in Base64.
     Bytes,
+    /// A bit string of this length, as a little-endian number.
+    Bits(u32),
     /// Text that means what it says.
     Text,
 }
@@ -55,10 +57,11 @@ const NAMES: [(&str, SemanticType); 15] = [
 ];
 
 impl SemanticType {
-    /// Returns the type of a Kafka Connect schema with this name and `scale` parameter.
+    /// Returns the type of a Kafka Connect schema with this name. `scale` is that parameter, or else `length`.
     pub(crate) fn from_connect(name: &str, scale: Option<&str>) -> Option<Self> {
         match name.rsplit_once('.')? {
             ("org.apache.kafka.connect.data", "Decimal") => scale?.parse().ok().map(Self::Decimal),
+            ("io.debezium.data", "Bits") => scale?.parse().ok().map(Self::Bits),
             ("org.apache.kafka.connect.data" | "io.debezium.time" | "io.debezium.data", name) => {
                 NAMES.iter().find(|(known, _)| *known == name).map(|(_, found)| *found)
             }

@@ -7,13 +7,28 @@ use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkTarget, 
 
 const WEEK_MS: i64 = 7 * 86_400_000;
 
+/// Returns whether an expression has `name` as a whole word.
+fn mentions(expression: &str, name: &str) -> bool {
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+    let is_whole = |(at, _): (usize, &str)| {
+        !expression[..at].ends_with(is_word) && !expression[at + name.len()..].starts_with(is_word)
+    };
+    expression.match_indices(name).any(is_whole)
+}
+
 impl Job {
     /// Returns the warnings about the job's keys, windows and `having`.
     pub(crate) fn group_warnings(&self) -> Vec<String> {
-        [self.check_rounded_key(), self.check_stale_rows(), self.check_weeks(), self.check_days()]
-            .into_iter()
-            .flatten()
-            .collect()
+        [
+            self.check_rounded_key(),
+            self.check_partial_key(),
+            self.check_stale_rows(),
+            self.check_weeks(),
+            self.check_days(),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// Returns the output columns by which a row replaces an earlier one in the sink.
@@ -23,6 +38,40 @@ impl Job {
             SinkTarget::Table(key) => key,
             _ => &[],
         }
+    }
+
+    /// Returns the warning for a `sink.key` that several groups may share. It is no error, because one key of a group
+    /// may determine another, and a table may be meant to hold only the latest window.
+    pub(crate) fn check_partial_key(&self) -> Option<String> {
+        let aggregate = self.aggregate.as_ref()?;
+        let select = &aggregate.selection.expressions.select;
+        let sink_key = self.list_sink_key();
+        if sink_key.is_empty() {
+            return None;
+        }
+
+        let is_covered = |input: &str| {
+            sink_key.iter().any(|name| match select.iter().find(|(column, _)| column.name == *name) {
+                Some((_, text)) => mentions(text, &quote_name(input)),
+                None => name == input,
+            })
+        };
+
+        let has_one_group = aggregate.selection.top.is_some_and(|top| top.groups == 1);
+        if let Some(key) = aggregate.keys.iter().find(|key| !has_one_group && !is_covered(key)) {
+            let selected = select.iter().find(|(_, text)| *text == quote_name(key));
+            let name = selected.map_or(key, |(column, _)| &column.name);
+            return Some(format!(
+                "sink.key: lacks the grouping key `{name}`, so groups that differ only in it replace each other; add \
+                 it, or do not group by it"
+            ));
+        }
+
+        let has_windows = !matches!(aggregate.window, Window::Running { .. });
+        let lacks_window = has_windows && !is_covered("window_start") && !is_covered("window_end");
+        lacks_window.then(|| {
+            "sink.key: lacks `window_start`, so each window replaces the rows of the one before".to_owned()
+        })
     }
 
     fn check_rounded_key(&self) -> Option<String> {
@@ -120,6 +169,8 @@ mod tests {
                 "sink.key: `k` is written with six",
             ),
             ("SELECT x AS k FROM (SELECT amount / 3.0 AS x FROM source GROUP BY 1)", "sink.key: `k`"),
+            ("SELECT seq AS k, amount FROM source GROUP BY 1, 2", "lacks the grouping key `amount`"),
+            ("SELECT seq * 1000 + amount AS k, count(*) FROM source GROUP BY seq, amount", ""),
             ("SELECT round(amount / 3.0, 6) AS k, avg(amount / 3.0) FROM source GROUP BY 1", ""),
             ("SELECT seq AS k FROM source GROUP BY 1 HAVING count(*) < 5", "stops matching"),
             ("SELECT seq AS k FROM source GROUP BY 1 HAVING avg(amount) > 5", "stops matching"),

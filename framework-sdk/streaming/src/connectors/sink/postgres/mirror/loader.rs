@@ -1,0 +1,370 @@
+//! Mirror loader: reads a staged batch and the state of its keys, orders the changes, and loads them for the commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use super::order::{ChangeOrder, OrderedBatch, UnknownOrder};
+use super::script::{self, LINE_DETAILS, NEW_KEYS, TRUNCATED_KEYS};
+use super::state::{Change, Layout, MirrorSummary, WaitingChange};
+use super::store::{MirrorStore, encode, encode_id};
+use super::waiting::WaitingAttempts;
+use crate::connectors::registry::ChangeKind;
+use crate::connectors::sink::PublishError;
+use crate::connectors::sink::postgres::copy_text::LineConverter;
+use crate::connectors::sink::postgres::error::BatchError;
+use crate::connectors::sink::postgres::publisher::Method;
+use crate::connectors::sink::postgres::rejections::{self, Rejection};
+use crate::connectors::sink::postgres::session::Session;
+use crate::connectors::sink::postgres::sql::{LoadedRows, Statements};
+use crate::connectors::sink::postgres::unchanged::UnchangedFinder;
+use crate::connectors::sink::staged::StagedReader;
+use crate::connectors::source::kafka::parse_partition;
+use crate::language::job::{Input, Job, OnTruncate, PostgresTable};
+use crate::storage::StorageLocation;
+use crate::storage::register::Register;
+
+/// Changes that have waited are refused once they take this much memory.
+const MAX_WAITING_BYTES: usize = 256 << 20;
+
+/// Loads the batches of one job.
+pub(in crate::connectors::sink::postgres) struct MirrorLoader {
+    topic: String,
+    layout: Layout,
+    order: ChangeOrder,
+    on_truncate: Option<OnTruncate>,
+    /// Whether the user could use the tables of the state when that was last checked.
+    has_store: bool,
+    attempts: WaitingAttempts,
+}
+
+/// A mirror's condition after a batch.
+#[derive(Default)]
+pub(crate) struct MirrorReport {
+    /// The user cannot use the tables of the state, so changes are ordered only within a batch.
+    pub(crate) lacks_store: bool,
+    /// The number of waiting changes, by partition.
+    pub(crate) waiting: BTreeMap<i32, u64>,
+    pub(crate) is_overdue: bool,
+    /// The columns in which the batch has replaced a large array with a null that may mean "unchanged".
+    pub(crate) erased_columns: BTreeSet<String>,
+    pub(crate) has_skipped_truncate: bool,
+}
+
+impl MirrorLoader {
+    /// Returns `None` if the job's rows never have stamps.
+    pub(crate) fn new(job: &Job, target: &PostgresTable) -> Option<Self> {
+        let Input::Kafka(topic) = &job.source.input else { return None };
+        let debezium = topic.decoding.debezium.as_ref().filter(|_| job.upserts_changes())?;
+
+        let columns: Vec<String> = job.output_columns().into_iter().map(|column| column.name).collect();
+        let find = |name: &String| columns.iter().position(|column| column == name);
+        let key = target.key.iter().filter_map(find).collect();
+        let deletion = target.delete_when.as_ref().and_then(find);
+        Some(Self {
+            topic: topic.topic.clone(),
+            layout: Layout { columns, key, deletion },
+            order: ChangeOrder { trusts_timestamps: debezium.trusts_timestamps },
+            on_truncate: debezium.on_truncate,
+            has_store: false,
+            attempts: WaitingAttempts::default(),
+        })
+    }
+
+    /// Begins the transaction of the last committed batch, and loads what it changes.
+    pub(in crate::connectors::sink::postgres) async fn load(
+        &mut self,
+        session: &Session,
+        statements: &Statements,
+        staging: &StorageLocation,
+        register: &Register,
+        method: Method,
+    ) -> Result<LoadedRows, BatchError> {
+        let store = self.open_store(session, register).await?;
+        let source = register.source.as_deref().unwrap_or_default();
+        let route = format!("{} {source} {} {}", self.topic, session.row_type, self.layout.key.len());
+        let (mut batch, staged) =
+            Box::pin(self.read_batch(session, store, &route, staging, register)).await?;
+
+        let position = &register.committed.position;
+        let is_caught_up = position.values().all(|partition| partition.done);
+        let waiting_bytes: usize =
+            batch.changes.iter().map(|change| size_of::<Change>() + change.line.len()).sum();
+        // A topic with one partition may just have gained another.
+        let may_get_older = position.len() > 1 || is_caught_up;
+        let may_wait =
+            self.has_store && may_get_older && !register.finished && waiting_bytes < MAX_WAITING_BYTES;
+        self.attempts.record(
+            batch.changes.iter().map(|change| change.key.as_str()),
+            is_caught_up,
+            Instant::now(),
+        );
+
+        let ordering = tokio::task::spawn_blocking(move || {
+            batch.add_all(staged)?;
+            if method == Method::InRanges && batch.layout.deletion.is_some() {
+                batch.changes = batch.layout.fill_unchanged(&batch.changes);
+            }
+            Ok::<_, UnknownOrder>(batch)
+        });
+        let ordered = ordering.await.map_err(|error| PublishError::Transient(error.to_string()))?;
+        let batch = ordered.map_err(|unknown| self.explain(&unknown))?;
+
+        let mut begin = vec![method.begin(statements, &session.row_type), script::create_new_keys()];
+        if !self.has_store {
+            begin.push(script::create_temporary_store());
+        }
+        session.send(&begin.join("; ")).await?;
+
+        let mut loaded = Box::pin(copy_changes(session, statements, &batch.changes, method)).await?;
+        Box::pin(copy_keys(session, &batch)).await?;
+        loaded.before = script::clear_waiting(store);
+        if !batch.truncates.is_empty() {
+            Box::pin(self.load_truncated_keys(session, store, &batch)).await?;
+            loaded.before +=
+                &script::truncate(store, statements, self.on_truncate == Some(OnTruncate::DeleteAll));
+        }
+        if method == Method::InRanges {
+            Box::pin(self.copy_details(session, &batch.changes, may_wait)).await?;
+            loaded.after = script::settle_failed_lines(store);
+        }
+        loaded.after += &script::save_state(store, &batch, &route, is_caught_up);
+        Ok(loaded)
+    }
+
+    /// Returns the condition after the last committed batch, which must be published.
+    pub(in crate::connectors::sink::postgres) async fn report(
+        &mut self,
+        session: &Session,
+        register: &Register,
+    ) -> Result<MirrorReport, PublishError> {
+        let store = self.open_store(session, register).await?;
+        if !self.has_store {
+            return Ok(MirrorReport { lacks_store: true, ..MirrorReport::default() });
+        }
+
+        let waiting = store.count_waiting(session).await?;
+        let MirrorSummary { erased_columns, has_skipped_truncate, .. } =
+            store.read_summary(session).await?.unwrap_or_default();
+        let is_overdue = !waiting.is_empty() && self.attempts.is_overdue();
+        Ok(MirrorReport { lacks_store: false, waiting, is_overdue, erased_columns, has_skipped_truncate })
+    }
+
+    /// Adds the rows to `rejections` of changes that have waited, and so are in no staged file.
+    pub(in crate::connectors::sink::postgres) async fn complete_rejections(
+        &self,
+        session: &Session,
+        register: &Register,
+        rejections: &mut [Rejection],
+    ) -> Result<(), PublishError> {
+        let (Some(first), Some(last)) = (rejections.first(), rejections.last()) else { return Ok(()) };
+        let store = MirrorStore::new(register, self.layout.key.len());
+        let changes = store.read_rejected(session, first.row, last.row).await?;
+        for rejection in rejections {
+            rejection.line =
+                changes.get(&rejection.row).map(|change| self.layout.restore_row(&change.row).join("\t"));
+        }
+        Ok(())
+    }
+
+    async fn open_store(
+        &mut self,
+        session: &Session,
+        register: &Register,
+    ) -> Result<MirrorStore, PublishError> {
+        if !self.has_store {
+            self.has_store = Box::pin(MirrorStore::prepare(session)).await?;
+        }
+        Ok(MirrorStore::new(register, self.layout.key.len()))
+    }
+
+    /// Returns the state before the batch, and its staged changes.
+    async fn read_batch(
+        &mut self,
+        session: &Session,
+        store: MirrorStore,
+        route: &str,
+        staging: &StorageLocation,
+        register: &Register,
+    ) -> Result<(OrderedBatch, Vec<Change>), PublishError> {
+        let mut summary = if self.has_store { store.read_summary(session).await? } else { None };
+        if self.has_store && summary.is_none() {
+            let starts = find_starts(register, &self.read_staged(staging, register).await?);
+            store.register(session, register, route, &starts).await?;
+            summary = store.read_summary(session).await?;
+        }
+        let summary = summary.unwrap_or_default();
+        self.layout.adopt_key_order(&summary.key);
+        let mut summary = MirrorSummary { key: self.layout.list_key_names(), ..summary };
+
+        let mut staged = self.read_staged(staging, register).await?;
+        let mut waiting = Vec::new();
+        let mut keys = BTreeMap::new();
+        if self.has_store {
+            for (change, number) in
+                store.read_waiting(session).await?.into_iter().zip(staged.len() as u64 + 1..)
+            {
+                let line = self.layout.restore_row(&change.row).join("\t");
+                waiting.push(self.layout.build_change(line, change.stamp, number));
+            }
+
+            let sought = staged.iter().chain(&waiting).map(|change| change.key.as_str()).collect();
+            keys = store.read_keys(session, sought).await?;
+        }
+
+        // `on_truncate` may have been set after the batch was staged.
+        let rows = staged.len();
+        if self.on_truncate == Some(OnTruncate::Skip) {
+            staged.retain(|change| change.stamp.is_none_or(|stamp| stamp.kind != ChangeKind::Truncate));
+        }
+        summary.has_skipped_truncate = staged.len() < rows;
+        Ok((OrderedBatch::new(self.layout.clone(), self.order, summary, keys, waiting), staged))
+    }
+
+    async fn read_staged(
+        &self,
+        staging: &StorageLocation,
+        register: &Register,
+    ) -> Result<Vec<Change>, PublishError> {
+        let mut changes = Vec::new();
+        for file in &register.committed.outputs {
+            let mut reader = StagedReader::open(staging, file).await?;
+            let mut content = Vec::new();
+            while let Some(chunk) = reader.next().await? {
+                content.extend_from_slice(&chunk);
+            }
+
+            let text = String::from_utf8_lossy(&content);
+            for line in text.split_terminator('\n') {
+                let change = self.layout.parse_staged(line, changes.len() as u64 + 1).map_err(|error| {
+                    PublishError::permanent(
+                        "sink",
+                        format!("a staged row does not have the job's columns: {error}"),
+                    )
+                })?;
+                changes.push(change);
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn load_truncated_keys(
+        &self,
+        session: &Session,
+        store: MirrorStore,
+        batch: &OrderedBatch,
+    ) -> Result<(), BatchError> {
+        session.send(&script::create_truncated_keys(&batch.summary.key)).await?;
+
+        let mut ids: Vec<String> = batch.truncated_keys.iter().map(|key| encode_id(key)).collect();
+        let mut after = String::new();
+        loop {
+            let page = store.scan_keys(session, &after).await?;
+            for key in &page {
+                let is_truncated = self.order.is_truncated(&key.state.stamp, &batch.truncates);
+                if is_truncated.map_err(|unknown| self.explain(&unknown))? {
+                    ids.push(key.id.clone());
+                }
+            }
+
+            let mut copy = session.start_copy(&format!("COPY {TRUNCATED_KEYS} FROM STDIN")).await?;
+            for id in std::mem::take(&mut ids) {
+                copy.write(format!("\\\\x{id}\n").as_bytes()).await?;
+            }
+            copy.finish().await?;
+
+            let Some(last) = page.last() else { return Ok(()) };
+            after.clone_from(&last.id);
+        }
+    }
+
+    async fn copy_details(
+        &self,
+        session: &Session,
+        changes: &[Change],
+        may_wait: bool,
+    ) -> Result<(), BatchError> {
+        session.send(&script::create_line_details()).await?;
+        let mut copy = session.start_copy(&format!("COPY {LINE_DETAILS} FROM STDIN")).await?;
+        for (change, number) in changes.iter().zip(1_u64..) {
+            let (partition, offset) = change.stamp.map_or((0, 0), |stamp| (stamp.partition, stamp.offset));
+            let line = format!(
+                "{number}\t{}\t\\\\x{}\t{partition}\t{offset}\t{}\t{}\t\\\\x{}\n",
+                change.number,
+                encode_id(&change.key),
+                change.has_unchanged_value(),
+                may_wait && self.attempts.may_wait(&change.key),
+                encode(&WaitingChange { row: self.layout.store_row(&change.line), stamp: change.stamp })
+            );
+            copy.write(line.as_bytes()).await?;
+        }
+        copy.finish().await.map(drop)
+    }
+
+    fn explain(&self, unknown: &UnknownOrder) -> PublishError {
+        let [first, second] =
+            unknown.0.map(|stamp| format!("offset {} of {}-{}", stamp.offset, self.topic, stamp.partition));
+        let message = format!(
+            "the changes at {first} and {second} affect the same row, but are in different partitions and have no \
+             positions in one log, so their order is unknown; set it to \"timestamp\" if the timestamps of the \
+             messages give the order, or have Debezium snapshot the table into a new topic"
+        );
+        PublishError::permanent("source.on_unknown_order", message)
+    }
+}
+
+async fn copy_changes(
+    session: &Session,
+    statements: &Statements,
+    changes: &[Change],
+    method: Method,
+) -> Result<LoadedRows, BatchError> {
+    let statement = match method {
+        Method::Whole => statements.copy.clone(),
+        Method::InRanges => rejections::copy(),
+    };
+
+    let mut copy = session.start_copy(&statement).await?;
+    let mut converter = LineConverter::default();
+    let mut finder = UnchangedFinder::default();
+    for change in changes {
+        let line = format!("{}\n", change.line);
+        finder.scan(line.as_bytes());
+        let line = if method == Method::Whole { line } else { converter.convert(line.as_bytes()) };
+        copy.write(line.as_bytes()).await?;
+    }
+    copy.finish().await?;
+
+    let unchanged = if statements.deletion.is_some() { finder.columns } else { BTreeSet::new() };
+    Ok(LoadedRows { count: changes.len() as u64, unchanged, ..LoadedRows::default() })
+}
+
+async fn copy_keys(session: &Session, batch: &OrderedBatch) -> Result<(), BatchError> {
+    let changed: BTreeSet<&String> = batch.changes.iter().map(|change| &change.key).collect();
+    let mut copy = session.start_copy(&format!("COPY {NEW_KEYS} FROM STDIN")).await?;
+    for key in changed {
+        let Some(state) = batch.keys.get(key) else { continue };
+        let line = format!(
+            "\\\\x{}\t\\\\x{}\t{}\t{}\t\\\\x{}\t{}\n",
+            encode_id(key),
+            hex::encode(key),
+            state.stamp.partition,
+            state.stamp.offset,
+            encode(state),
+            matches!(state.stamp.kind, ChangeKind::Delete | ChangeKind::Tombstone)
+        );
+        copy.write(line.as_bytes()).await?;
+    }
+    copy.finish().await.map(drop)
+}
+
+/// Returns the offset of each partition from which on the job applies its changes, given those of its first batch.
+fn find_starts(register: &Register, staged: &[Change]) -> BTreeMap<i32, u64> {
+    let position = register.committed.position.iter();
+    let mut starts: BTreeMap<i32, u64> =
+        position.filter_map(|(name, at)| Some((parse_partition(name)?, at.offset))).collect();
+    starts.extend(
+        staged.iter().rev().filter_map(|change| change.stamp).map(|stamp| (stamp.partition, stamp.offset)),
+    );
+    starts
+}

@@ -1,0 +1,151 @@
+//! The engine's part in a stream of change events: stops at a dropped column, retries a mirror's waiting changes, and
+//! reports what makes a mirror differ from its source.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use super::Engine;
+use crate::connectors::registry::{ChangeFindings, DOUBTFUL_NULL_REMEDY, describe_doubtful_nulls};
+use crate::connectors::sink::PublishRetry;
+use crate::connectors::sink::postgres::WAITING_RETRY_INTERVAL;
+use crate::connectors::source::SplitEnumerator;
+use crate::language::job::Input;
+use crate::language::job::signature::{OPERATORS, Signature};
+use crate::runtime::batch::{SlotFailure, SlotResult};
+use crate::runtime::driver::EngineError;
+use crate::runtime::driver::publisher::Publisher;
+use crate::storage::problems::ProblemKind;
+use crate::storage::register::RegisterExtension;
+
+const CHANGED: ProblemKind = ProblemKind("mirror_changed");
+const DOUBTFUL_NULL: ProblemKind = ProblemKind("change_lacks_value");
+const KEYLESS: ProblemKind = ProblemKind("mirror_without_key");
+const SKIPPED_CHANGE: ProblemKind = ProblemKind("mirror_skipped_change");
+const UNORDERED: ProblemKind = ProblemKind("mirror_unordered");
+const WAITING: ProblemKind = ProblemKind("mirror_waiting");
+
+impl<S, X, P> Engine<S, X, P> {
+    /// Judges what the slots have noticed about their changes, before the batch is committed with `extension`.
+    ///
+    /// # Errors
+    /// If a column has left the source table.
+    pub(super) fn check_changes(
+        &self,
+        results: &[SlotResult],
+        extension: &mut RegisterExtension,
+    ) -> Result<(), EngineError> {
+        let job = &self.setup.job;
+        let Input::Kafka(topic) = &job.source.input else { return Ok(()) };
+
+        let mut findings = ChangeFindings::from_stored(&extension.change_fields);
+        findings.first_present.retain(|name, _| job.source.columns.iter().any(|column| column.name == *name));
+        for result in results {
+            findings.merge(&result.changes);
+        }
+        if let Some(message) = findings.describe_dropped_column(&topic.topic) {
+            return Err(SlotFailure::fatal(message).into());
+        }
+
+        self.report_doubtful_nulls(&findings.doubtful_nulls);
+        if findings.has_skipped_truncate {
+            self.report_skipped_change("a truncate");
+        }
+        if results.iter().any(|result| result.bad > 0) {
+            self.report_skipped_change("bad records");
+        }
+        if findings.has_keyless_change && !extension.has_keyless_changes {
+            extension.has_keyless_changes = true;
+            self.raise_lasting_problem(
+                KEYLESS,
+                "the changes have no key, so source rows with the same `sink.key` would replace each other unnoticed",
+                "give the source table a primary key on these columns",
+            );
+        }
+
+        extension.change_fields = findings.store_fields();
+        Ok(())
+    }
+
+    /// Acts on a mirror's condition after its last batch is published.
+    pub(super) async fn review_mirror(&mut self) -> Result<(), EngineError> {
+        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
+        let mut retry = PublishRetry::new(&self.stalls);
+        let report = loop {
+            match sink.report_mirror(&self.register).await {
+                Ok(report) => break report,
+                Err(error) => retry.back_off(error).await?,
+            }
+        };
+        retry.finish();
+
+        if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator {
+            kafka.defer(report.waiting.keys().copied().collect(), Instant::now() + WAITING_RETRY_INTERVAL);
+        }
+
+        let count: u64 = report.waiting.values().sum();
+        let waiting =
+            format!("the table refuses changes that wait for older ones from other partitions: {count}");
+        self.stalls.problems().set(
+            WAITING,
+            report.is_overdue.then_some(waiting.as_str()),
+            "check that Debezium runs, and drop the table's constraints that the source lacks; otherwise they soon \
+             become bad records",
+        );
+
+        let is_unordered = report.lacks_store && self.register.committed.position.len() > 1;
+        self.stalls.problems().set(
+            UNORDERED,
+            is_unordered.then_some("the sink cannot store log positions, so an older change can replace a newer one"),
+            "grant the user in `sink.url` CREATE on its schema until the next batch, or SELECT, INSERT, UPDATE and \
+             DELETE on the tables tepui_stream_mirror* if they exist",
+        );
+
+        // A successor must not raise what an operator has dismissed.
+        if !self.register.published {
+            self.report_doubtful_nulls(&report.erased_columns);
+            if report.has_skipped_truncate {
+                self.report_skipped_change("a truncate");
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports a mirror that computes its rows differently than before.
+    pub(super) fn check_changed_mirror(&self, old: &Signature, new: &Signature) {
+        let is_changed = old.list_changes(new).contains(&OPERATORS)
+            || new.output.iter().any(|column| !old.output.contains(column));
+        if is_changed && self.setup.job.is_mirror() && self.register.totals.output_rows > 0 {
+            self.raise_lasting_problem(
+                CHANGED,
+                "the mirror's query or columns have changed, but its rows stay as they are until they change",
+                "have Debezium snapshot the table",
+            );
+        }
+    }
+
+    /// Reports that a mirror has continued without `what`.
+    pub(super) fn report_skipped_change(&self, what: &str) {
+        if self.setup.job.is_mirror() {
+            self.raise_lasting_problem(
+                SKIPPED_CHANGE,
+                &format!("the mirror has skipped {what}, so it may differ from its source"),
+                "delete the rows that the source lacks, and have Debezium snapshot the table",
+            );
+        }
+    }
+
+    fn report_doubtful_nulls(&self, columns: &BTreeSet<String>) {
+        if !columns.is_empty() {
+            self.raise_lasting_problem(
+                DOUBTFUL_NULL,
+                &describe_doubtful_nulls(columns),
+                DOUBTFUL_NULL_REMEDY,
+            );
+        }
+    }
+
+    fn raise_lasting_problem(&self, kind: ProblemKind, message: &str, remedy: &str) {
+        self.stalls.problems().raise_until_dismissed(kind, &self.setup.job.name, message, remedy);
+    }
+}
