@@ -88,6 +88,21 @@ fn without_the_wrapper_the_columns_give_the_types() {
 }
 
 #[test]
+fn bits_begin_with_the_highest() {
+    let bits = json!({ "field": "a", "type": "bytes", "name": "io.debezium.data.Bits", "parameters": { "length": "12" } });
+    let schema =
+        json!({ "type": "struct", "fields": [{ "field": "after", "type": "struct", "fields": [bits] }] });
+    let value = Some(json!({ "schema": schema, "payload": { "op": "r", "after": { "a": "AwE=" } } }));
+    assert_eq!(read_change("", "a", None, value.clone()), "000100000011|false");
+    assert_eq!(read_change("", "a:int", None, value), "259|false");
+}
+
+#[test]
+fn microseconds_are_not_taken_for_milliseconds() {
+    assert_has(&read_insert("a:time", json!({ "a": 1_700_000_000_000_000_i64 })), "semantic_type");
+}
+
+#[test]
 fn the_placeholder_is_never_a_value() {
     let text = "__debezium_unavailable_value";
     let floats: Vec<f64> = text.bytes().map(f64::from).collect();

@@ -13,6 +13,7 @@ mod changes;
 mod cluster;
 mod final_rows;
 mod live;
+mod mirror;
 mod objects;
 mod schemas;
 mod sinks;

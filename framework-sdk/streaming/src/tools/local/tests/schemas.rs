@@ -2,6 +2,7 @@
 
 mod evolution;
 mod init;
+mod mirror;
 mod real;
 
 use std::path::Path;

@@ -251,3 +251,44 @@ async fn a_table_that_was_created_before_the_first_batch_gets_new_columns() {
     job.run(&[create]).await.unwrap();
     assert_eq!(read_table(&url, "early").await, "1,a");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unique_values_move_between_rows() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let cascade = ", parent int REFERENCES {table} ON DELETE CASCADE";
+    for (table, more, lines, expected) in [
+        ("moved", cascade, "2,c\n1,b", Some("1,b 2,c")),
+        ("stepwise", cascade, "1,t\n2,a\n1,b", Some("1,b 2,a")),
+        ("swapped", "", "1,b\n2,a", Some("1,b 2,a")),
+        ("cascading", cascade, "1,b\n2,a", None),
+        ("duplicate", "", "3,c\n1,b", None),
+    ] {
+        let create = format!(
+            "DROP TABLE IF EXISTS tepui_stream_commit; \
+             CREATE TABLE {table} (id int PRIMARY KEY, v text UNIQUE, own int GENERATED ALWAYS AS IDENTITY{more}); \
+             INSERT INTO {table} VALUES (1, 'a'), (2, 'b')"
+        );
+        Server::query(&url, &create.replace("{table}", table)).await;
+
+        let job = TableJob::new(&url, table, lines).with_deletions();
+        let result =
+            job.run(&[("source.on_bad_record", "fail".into()), ("batch.max_records", 9.into())]).await;
+        assert_eq!(result.is_ok(), expected.is_some(), "{table}: {:?}", result.err());
+        assert_eq!(read_table(&url, table).await, expected.unwrap_or("1,a 2,b"));
+        assert!(Server::query(&url, &format!("SELECT 1 FROM {table} WHERE own <> id")).await.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sink_passes_a_host_that_is_read_only() {
+    let (Some(mut standby), Some(primary)) = (Server::start().await, Server::start().await) else { return };
+    Server::query(&standby.url(), "ALTER SYSTEM SET default_transaction_read_only = on").await;
+    standby.stop();
+    standby.begin().await;
+
+    Server::query(&primary.url(), "CREATE TABLE t (id int, v text)").await;
+    let job = TableJob::new(&format!("{} {}", standby.url(), primary.url()), "t", "1,a");
+    tokio::time::timeout(tepui_testkit::WAIT_TIMEOUT, job.run(&[])).await.unwrap().unwrap();
+    assert_eq!(read_table(&primary.url(), "t").await, "1,a");
+}

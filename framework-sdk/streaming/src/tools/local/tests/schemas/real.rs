@@ -2,6 +2,8 @@
 //!
 //! `.ci/registry` installs them, and `.ci/full kafka` runs these tests.
 
+mod workload;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,0 +1,277 @@
+//! Tests of what stops a mirror or raises a problem, and of the remedies.
+
+use super::*;
+use crate::language::job::edit;
+use crate::storage::register::RegisterStore as _;
+
+type Edits<'a> = &'a [(&'a str, toml::Value)];
+
+/// A job that mirrors the columns `id` and `v` from a topic with two partitions.
+struct Mirror {
+    fixture: Fixture,
+    url: String,
+    name: &'static str,
+}
+
+impl Mirror {
+    /// `columns` are those of the table after `id`.
+    async fn start(server: &Postgres, name: &'static str, columns: &str) -> Self {
+        let mirror = Self { fixture: Fixture::start().await, url: server.url(), name };
+        mirror.fixture.broker.create_topic("changes", 2).await;
+        mirror.query(&format!("CREATE TABLE {name} (id int PRIMARY KEY, {columns})")).await;
+        mirror
+    }
+
+    async fn query(&self, text: &str) -> String {
+        Vec::from_iter(Postgres::query(&self.url, text).await.iter().map(|row| row.join(","))).join(" ")
+    }
+
+    async fn read_table(&self) -> String {
+        self.query(&format!("SELECT * FROM {} ORDER BY id", self.name)).await
+    }
+
+    async fn run(&self, edits: Edits<'_>) -> Result<Totals, String> {
+        let Self { fixture, url, name } = self;
+        let job = fixture.job(&format!(
+            "source.envelope = 'debezium'\nsource.columns = {}\nsink.kind = 'postgres'\nsink.url = '{url}'\n\
+             sink.table = '{name}'\nsink.key = ['id']\nsink.delete_when = 'gone'",
+            declare("type = 'text'").1
+        ));
+        let text =
+            edit(job.as_toml(), &[("name", (*name).into()), ("source.topic", "changes".into())]).unwrap();
+        let job = Job::from_toml_str(&edit(&text, edits).unwrap()).unwrap();
+
+        let generation = fixture.register.next_generation();
+        let run = Box::pin(run_generation(&job, &fixture.register, generation, NoProbe, Disk::VOLATILE));
+        run.await.map(|register| register.totals).map_err(|error| error.to_string())
+    }
+
+    /// Runs the job without an end, and kills it once the table has these rows.
+    async fn run_until(&self, edits: Edits<'_>, rows: &str) {
+        let edits = [edits, &[("source.finite", false.into())]].concat();
+        let has_rows = eventually(rows, || async { (self.read_table().await == rows).then_some(()) });
+        tokio::select! {
+            result = Box::pin(self.run(&edits)) => panic!("{result:?}"),
+            result = Box::pin(has_rows) => result.unwrap(),
+        }
+    }
+
+    async fn read_problems(&self) -> String {
+        let stored = self.fixture.register.writer(0).get().await.unwrap().unwrap();
+        serde_json::from_slice::<Value>(&stored.value).unwrap()["problems"].to_string()
+    }
+}
+
+/// Returns the edit that gives the column `v` these keys.
+fn declare(keys: &str) -> (&'static str, toml::Value) {
+    let text = format!(
+        "all = [{{ name = 'id', type = 'int' }}, {{ name = 'v', {keys} }}, {{ name = 'gone', from = 'deleted' }}]"
+    );
+    ("source.columns", text.parse::<toml::Table>().unwrap()["all"].clone())
+}
+
+fn create_event(operation: &str, lsn: u64, after: &Value) -> Value {
+    json!({ "op": operation, "after": after, "source": { "connector": "postgresql", "lsn": lsn } })
+}
+
+fn send(partition: i32, id: i32, event: &Value) -> Record {
+    Record::new("changes", event.to_string()).key(json!({ "id": id }).to_string()).partition(partition)
+}
+
+fn update(partition: i32, lsn: u64, id: i32, value: impl Into<Value>) -> Record {
+    send(partition, id, &create_event("u", lsn, &json!({ "id": id, "v": value.into() })))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_continues_another_inherits_its_positions_and_waiting_changes() {
+    let Some(server) = Postgres::start().await else { return };
+    let mut mirror = Mirror::start(&server, "t", "v text UNIQUE").await;
+    let deletion = send(0, 4, &create_event("d", 40, &Value::Null));
+    mirror
+        .fixture
+        .produce([update(0, 10, 1, "a"), update(0, 30, 2, "a"), deletion, update(0, 50, 3, "new")])
+        .await;
+    mirror.run_until(&[], "1,a 3,new").await;
+
+    mirror.fixture.register = MemoryRegister::default();
+    let state = mirror.fixture.dir.path().join("second").display().to_string();
+    let edits =
+        [("name", "second".into()), ("checkpoint.path", state.into()), ("source.from", "latest".into())];
+    let produce = async {
+        let has_started = || async {
+            (mirror.query("SELECT count(*) FROM tepui_stream_mirror").await == "2").then_some(())
+        };
+        eventually("the first batch", has_started).await.unwrap();
+        mirror
+            .fixture
+            .produce([update(1, 5, 3, "old"), update(1, 6, 4, "deleted"), update(1, 20, 1, "b")])
+            .await;
+    };
+    tokio::join!(mirror.run_until(&edits, "1,b 2,a 3,new"), Box::pin(produce));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_cannot_be_applied_stops_a_mirror_until_its_remedy_is_set() {
+    let Some(server) = Postgres::start().await else { return };
+    let unplaced =
+        |partition, value: &str| send(partition, 1, &json!({ "op": "u", "after": { "id": 1, "v": value } }));
+    let renamed =
+        || vec![update(0, 1, 1, "a"), send(1, 2, &create_event("c", 2, &json!({ "id": 2, "w": "b" })))];
+    let truncated =
+        || vec![update(0, 1, 1, "a"), send(1, 0, &create_event("t", 2, &Value::Null)), update(0, 3, 2, "b")];
+    let set = |key, value: &str| (key, toml::Value::from(value));
+    let required = "type = 'text'";
+
+    for (name, column, records, error, remedy, rows) in [
+        (
+            "unplaced",
+            required,
+            vec![unplaced(1, "a").timestamp(1), unplaced(0, "b").timestamp(2)],
+            "their order is unknown",
+            set("source.on_unknown_order", "timestamp"),
+            "1,b 9,z",
+        ),
+        ("renamed", required, renamed(), "has no field `v`", declare("aliases = ['w']"), "1,a 2,b 9,z"),
+        (
+            "dropped",
+            "optional = true",
+            renamed(),
+            "lacks `v`, which earlier changes have",
+            set("source.on_dropped_column", "null"),
+            "1,a 2,- 9,z",
+        ),
+        (
+            "truncated",
+            required,
+            truncated(),
+            "source.on_truncate: the source table",
+            set("source.on_truncate", "delete_all"),
+            "2,b",
+        ),
+        ("kept", required, truncated(), "\"skip\"", set("source.on_truncate", "skip"), "1,a 2,b 9,z"),
+        (
+            "refused",
+            required,
+            vec![update(0, 1, 1, "z"), update(1, 2, 2, "b")],
+            "duplicate key",
+            set("source.on_bad_record", "dead_letter"),
+            "2,b 9,z",
+        ),
+    ] {
+        let mirror = Mirror::start(&server, name, "v text UNIQUE").await;
+        mirror.query(&format!("INSERT INTO {name} VALUES (9, 'z')")).await;
+        mirror.fixture.produce(records).await;
+        assert_has(&mirror.run(&[declare(column)]).await.unwrap_err(), error);
+
+        let totals = mirror.run(&[declare(column), remedy]).await.unwrap();
+        assert_eq!(mirror.read_table().await, rows, "{name}");
+        assert_eq!(totals.bad_records, u64::from(name == "refused"));
+        let has_skipped = mirror.read_problems().await.contains("mirror_skipped_change");
+        assert_eq!(has_skipped, ["kept", "refused"].contains(&name), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_has_the_key_of_its_messages_or_follows_their_old_rows() {
+    let Some(server) = Postgres::start().await else { return };
+    for (name, key, expected) in [
+        ("longer", r#"{"id":1,"v":"a"}"#, "the field `v`, which `sink.key` lacks"),
+        ("other", r#"{"v":"a"}"#, "`sink.key` needs `id`"),
+    ] {
+        let mirror = Mirror::start(&server, name, "v text").await;
+        mirror.fixture.produce([update(0, 1, 1, "a").key(key)]).await;
+        assert_has(&mirror.run(&[("source.on_bad_record", "skip".into())]).await.unwrap_err(), expected);
+    }
+
+    let mirror = Mirror::start(&server, "keyless", "v text").await;
+    let inserted = create_event("c", 1, &json!({ "id": 1, "v": "a" }));
+    let mut moved = create_event("u", 2, &json!({ "id": 2, "v": "a" }));
+    moved["before"] = inserted["after"].clone();
+    let records = [(1, inserted), (0, moved)];
+    mirror
+        .fixture
+        .produce(records.map(|(to, event)| Record::new("changes", event.to_string()).partition(to)))
+        .await;
+    mirror.run(&[]).await.unwrap();
+    assert_eq!(mirror.read_table().await, "2,a");
+    assert_has(&mirror.read_problems().await, "mirror_without_key");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_may_make_a_mirror_differ_is_a_problem() {
+    let Some(server) = Postgres::start().await else { return };
+    let array = json!({ "field": "v", "type": "array", "items": { "type": "float" } });
+    let schema =
+        json!({ "type": "struct", "fields": [{ "field": "after", "type": "struct", "fields": [array] }] });
+    let wrapped =
+        json!({ "schema": schema, "payload": create_event("u", 1, &json!({ "id": 1, "v": null })) });
+    let mut full = wrapped.clone();
+    full["payload"]["before"] = json!({ "id": 1, "v": [0.5] });
+
+    for (name, records, is_reported) in [
+        ("wrapped", vec![send(0, 1, &wrapped)], true),
+        ("with_old_row", vec![send(0, 1, &full)], false),
+        ("large", vec![update(0, 1, 1, vec![0.125; 768]), update(0, 2, 1, Value::Null)], true),
+        ("small", vec![update(0, 1, 1, vec![0.125]), update(0, 2, 1, Value::Null)], false),
+    ] {
+        let mirror = Mirror::start(&server, name, "v jsonb").await;
+        mirror.fixture.produce(records).await;
+        mirror.run(&[declare("type = 'json'")]).await.unwrap();
+        assert_eq!(mirror.read_problems().await.contains("may erase `v`"), is_reported, "{name}");
+    }
+
+    let mirror = Mirror::start(&server, "changed", "v text").await;
+    mirror.fixture.produce([update(0, 1, 1, "a")]).await;
+    mirror.run_until(&[], "1,a").await;
+    mirror.fixture.produce([update(0, 2, 2, "b")]).await;
+    mirror.run_until(&[("sql", "SELECT id, upper(v) AS v, gone FROM source".into())], "1,a 2,B").await;
+    assert_has(&mirror.read_problems().await, "mirror_changed");
+
+    let mirror = Mirror::start(&server, "restricted", "v text").await;
+    mirror.query("CREATE ROLE writer LOGIN; GRANT ALL ON restricted, tepui_stream_commit TO writer").await;
+    mirror.fixture.produce([update(0, 2, 1, "new"), update(1, 1, 1, "old")]).await;
+    mirror.run(&[("sink.url", mirror.url.replace("user=tepui", "user=writer").into())]).await.unwrap();
+    assert_eq!(mirror.read_table().await, "1,new");
+    assert_has(&mirror.read_problems().await, "mirror_unordered");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_copies_identities_infinities_and_json_nulls() {
+    let Some(server) = Postgres::start().await else { return };
+    for (name, sql_type, column, values, rows) in [
+        ("identities", "v int GENERATED ALWAYS AS IDENTITY", "type = 'int'", json!([7, 7, 8]), "1,8"),
+        ("documents", "v jsonb", "type = 'json'", json!(["null"]), "1,null"),
+        ("zoned", "v timestamptz", "type = 'time_us'", json!(["-infinity"]), "1,-infinity"),
+        (
+            "millis",
+            "v timestamp",
+            "type = 'time', semantic_type = 'Timestamp'",
+            json!([9_223_372_036_825_200_i64]),
+            "1,infinity",
+        ),
+    ] {
+        let mirror = Mirror::start(&server, name, sql_type).await;
+        let values = values.as_array().unwrap().iter().zip(1..);
+        mirror.fixture.produce(values.map(|(value, lsn)| update(0, lsn, 1, value.clone()))).await;
+        let sql = ("sql", "SELECT v, id, gone FROM source".into());
+        mirror.run(&[declare(column), sql, ("batch.max_records", 1.into())]).await.unwrap();
+        assert_eq!(mirror.read_table().await, rows);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_default_that_may_stand_for_null_is_warned_of_until_a_null_arrives() {
+    let fixture = Fixture::start().await;
+    let field = json!({ "field": "v", "type": "string", "optional": true, "default": "none" });
+    let schema =
+        json!({ "type": "struct", "fields": [{ "field": "after", "type": "struct", "fields": [field] }] });
+    let settings = format!("source.envelope = 'debezium'\nsource.columns = {}", declare("type = 'text'").1);
+
+    for (value, is_warned) in [(json!("none"), true), (Value::Null, false)] {
+        let payload = create_event("c", 1, &json!({ "id": 1, "v": value }));
+        fixture
+            .produce([Record::new("in", json!({ "schema": schema, "payload": payload }).to_string())])
+            .await;
+        assert_eq!(fixture.check(&settings).contains("replace.null.with.default"), is_warned);
+    }
+}
