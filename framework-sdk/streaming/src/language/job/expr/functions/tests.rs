@@ -523,7 +523,8 @@ fn habits_from_other_dialects_get_a_warning() {
     for (sql, part) in [
         ("SELECT j ->> '$.tags' AS x FROM source", "not a path"),
         (
-            "SELECT (b - a) / 3600 AS x FROM (SELECT date_part('epoch', t) a, date_part('epoch', done) b FROM source) s",
+            "SELECT (b - a) / 3600 AS x FROM \
+             (SELECT date_part('epoch', t) a, date_part('epoch', done) b FROM source) s",
             "quotient is truncated",
         ),
         ("SELECT max(extract(hour FROM t)) / 2 AS x FROM source", "quotient is truncated"),

@@ -59,7 +59,8 @@ fn parse_in(zone: &str, sql: &str) -> Result<Job, String> {
 fn parse_with_source(keys: &str, sql: &str) -> Job {
     let text = format!(
         "name = 'a'\nsql = {}\nsink = {{ kind = 'files', path = '/out' }}\n[source]\nkind = 'files'\npath = '/in'\n\
-         columns = [{{ name = 't', type = 'time' }}, {{ name = 'done', type = 'time' }}, {{ name = 'd', type = 'date' }}]
+         columns = [{{ name = 't', type = 'time' }}, {{ name = 'done', type = 'time' }},
+             {{ name = 'd', type = 'date' }}]
          {keys}",
         toml::Value::from(to_statement(sql))
     );
