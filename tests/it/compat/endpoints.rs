@@ -161,7 +161,7 @@ impl Probe {
             source.wal = '{root}/wal'
             source.copies = 1
             source.columns = [{{ name = 'time', type = 'int' }}]
-            source.event_time = {{ column = 'time', format = 'unix_s' }}
+            source.event_time = {{ column = 'time', format = 'unix_s', max_idle = '0s' }}
             window.size = '10s'
             aggregate.values = [{{ function = 'count', as = 'n' }}]
             sink = {{ kind = 'files', path = '{root}/out' }}

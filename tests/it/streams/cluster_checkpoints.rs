@@ -197,3 +197,40 @@ async fn a_job_moves_out_of_the_cluster_and_back_with_uploaded_savepoints() -> a
     assert!(error.contains("was purged"), "{error}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_records_do_not_fill_the_store_and_a_reset_repairs_the_watermark() -> anyhow::Result<()> {
+    let fixture = Fixture::start().await?;
+    let event_time = "event_time = { column = 'n', format = 'unix_s', max_idle = '0s' }";
+    fs::write(fixture.dir.join("windows.toml"), format!("window.size = '1s'\n{JOB}{event_time}"))?;
+    let wait_for_status = async |text: &str| {
+        let read = || async { fixture.run("stream status sums").await.ok().filter(|all| all.contains(text)) };
+        harness::eventually(text, read).await
+    };
+
+    fixture.add_input(1_700_000_000, "1700000000")?;
+    fixture.run("stream submit ./windows.toml").await?;
+    wait_for_status(" behind").await?;
+
+    // Their dead letters would take more than the whole store.
+    fixture.add_input(1_600_000_000, ["1600000000"; 9999].join("\n").as_str())?;
+    let status = wait_for_status("10000 late records").await?;
+    assert!(status.contains("late_records_lost") && status.contains("reset-watermark sums"), "{status}");
+    assert!(fixture.run("stream dead-letters sums --purge --yes").await?.contains("late: "));
+
+    let refusal = format!("{:#}", fixture.run("stream reset-watermark sums").await.unwrap_err());
+    assert!(refusal.contains("written a second time") && refusal.contains("--yes"), "{refusal}");
+    fixture.run("stream reset-watermark sums --yes").await?;
+    fixture.run("stream submit ./windows.toml").await?;
+
+    fixture.add_input(1_600_000_001, "1600000000")?;
+    let find_file = || async { published_files(&fixture.dir.join("out")).ok()?.pop() };
+    let rows = fs::read_to_string(harness::eventually("the first window", find_file).await?)?;
+    assert!(rows.ends_with("Z,1600000000\n"), "{rows}");
+
+    harness::eventually("the end of the problems", || async {
+        fixture.run("stream status sums").await.ok().filter(|status| !status.contains("late_records"))
+    })
+    .await?;
+    Ok(())
+}

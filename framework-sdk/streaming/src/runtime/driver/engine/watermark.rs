@@ -160,7 +160,8 @@ impl<S, X, P> Engine<S, X, P> {
     /// Returns the note on what holds the watermark.
     pub(super) fn describe_holder(&self) -> Option<String> {
         let policy = WatermarkPolicy::new(&self.setup.job).filter(|_| !self.extension.holds_watermark)?;
-        let holder = match self.time.progress.holder.as_ref()? {
+        let Some(holder) = &self.time.progress.holder else { return self.describe_open_windows() };
+        let holder = match holder {
             Holder::Backlog(split) if split == UNSEEN_KEY => {
                 "received records that are unreachable".to_owned()
             }
@@ -169,6 +170,17 @@ impl<S, X, P> Engine<S, X, P> {
             Holder::Arrival(name) => format!("input that may follow the new {}", policy.describe(name)),
         };
         Some(format!("the watermark waits for {holder}"))
+    }
+
+    /// Returns a note if all producers are idle, and only a later record can close the last windows.
+    fn describe_open_windows(&self) -> Option<String> {
+        let has_windows = !self.shards.as_ref()?.operators().aggregator.as_ref()?.is_running();
+        let is_idle = self.time.progress.reached_ms.is_none() && self.time.progress.closing_ms.is_some();
+        let has_timeout = self.setup.job.source.event_time.as_ref()?.idle_timeout.is_some();
+        let has_state = self.register.committed.state.files().next().is_some();
+
+        let note = "the watermark waits for a later record; `source.event_time.idle_timeout` ends this wait";
+        (has_windows && is_idle && has_state && !has_timeout).then(|| note.to_owned())
     }
 
     fn build_context<'p>(&self, position: &'p Position, clock_ms: i64, stamp: PlanStamp) -> BatchContext<'p> {

@@ -56,6 +56,8 @@ async fn a_file_that_follows_another_of_the_same_period_is_waited_for() {
     write(&fixture.input("b.csv"), &records(0..10, |n| n * 100 + 60));
     run_for(&fixture, &job, 12, None).await;
     assert_eq!(count_output(&fixture), 18);
+    let note = fixture.stored_register().await["notes"][0].to_string();
+    assert!(note.contains("waits for a later record"), "{note}");
 }
 
 #[tokio::test(start_paused = true)]
