@@ -117,6 +117,8 @@ async fn a_changed_password_stalls_a_stream_until_its_secret_is_set() -> Result<
     let deleted = cluster.run("secret delete db").await?;
     assert!(deleted.contains("warning: no task of stream numbers can start"), "{deleted}");
     cluster.wait_for_problem("Stream numbers lacks the secret db", true).await?;
+    let refusal = cluster.run("job stop numbers").await.unwrap_err().to_string();
+    assert!(refusal.contains("needs the deleted secret db"), "{refusal}");
 
     // An agent also updates the containers that it has recovered.
     cluster.test.cluster.kill_agent(0);

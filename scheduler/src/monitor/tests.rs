@@ -220,9 +220,12 @@ fn tasks_without_an_exit_status_are_a_crash_loop_unless_their_agent_was_away() {
 
 #[test]
 fn runs_of_a_driver_that_end_with_their_host_are_no_crash_loop() {
-    for (exit_code, reregistered_wall_ms, is_loop) in
-        [(None, 6_000, false), (None, 500, true), (Some(1), 6_000, true)]
-    {
+    for (exit_code, reregistered_wall_ms, unreachable_ms, is_loop) in [
+        (None, 6_000, None, false),
+        (None, 500, Some(1), false),
+        (None, 500, None, true),
+        (Some(1), 6_000, None, true),
+    ] {
         let attempt = |started_at_ms: u64| Attempt {
             agent_id: Some(v1::AgentId { value: Some("a".into()) }),
             state: Some(v1::TaskState::TaskFailed as i32),
@@ -237,7 +240,7 @@ fn runs_of_a_driver_that_end_with_their_host_are_no_crash_loop() {
             failed_at_ms: vec![1_500, 3_500, 5_500],
             ..Default::default()
         };
-        let agent = AgentRecord { reregistered_wall_ms, ..Default::default() };
+        let agent = AgentRecord { reregistered_wall_ms, unreachable_ms, ..Default::default() };
 
         let mut registry = Registry::default();
         registry.drivers.insert("d".into(), Arc::new(driver));

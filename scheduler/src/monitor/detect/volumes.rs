@@ -1,6 +1,6 @@
 //! Problems of persistent volumes: the alerts of their agents, and volumes that are newer than a restored backup.
 
-use tepui_proto::placement::find_resource_owner;
+use tepui_proto::placement::{find_resource_owner, parse_volume_id};
 use tepui_proto::tepui::agent_link::VolumeAlert;
 use tepui_proto::tepui::agent_link::volume_alert::Kind;
 use tepui_scheduler_core::Registry;
@@ -22,7 +22,7 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
                 Kind::OverSize => describe_oversized(agent, alert),
                 Kind::WriterKilled => describe_kill(registry, agent, alert),
                 Kind::SpaceShort => describe_shortage(agent, alert),
-                Kind::Missing => describe_missing(agent, alert),
+                Kind::Missing => describe_missing(registry, agent, alert),
                 Kind::Unknown => continue,
             };
             problems.push(
@@ -57,15 +57,44 @@ pub(super) fn has_lost_volume(Inputs { registry, local, .. }: Inputs<'_>, row: &
     own.filter_map(volume_name).any(|name| is_missing(&name.1) || !existing.contains(&name))
 }
 
-fn describe_missing(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
+fn describe_missing(registry: &Registry, agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
     let why = format!("the directory {} is gone or not mounted, so no task can start on it", alert.path());
     let remedy = "Mount its disk, or restore an export with `tepui volume import`. To start without the data, \
                   create the directory; for a mount point, do what the task's error says.";
-    let cause =
-        Cause::new(&why, remedy, &format!("tepui volume list --agent {}", quote(agent.id().as_str())));
+    let command = format!("tepui volume list --agent {}", quote(agent.id().as_str()));
+    let cause = explain_move(registry, alert).unwrap_or_else(|| Cause::new(&why, remedy, &command));
 
     let subject = Subject::agent(agent).requiring(Right::Roles, Object::role(alert.role()));
     Problem::new(problem::VOLUME_MISSING, subject, "is missing a volume", cause)
+}
+
+/// A restored backup can name the source of a later move or import, which has left the data in other volumes.
+fn explain_move(registry: &Registry, alert: &VolumeAlert) -> Option<Cause> {
+    if registry.former_clusters.is_empty() {
+        return None;
+    }
+
+    let (missing, _) = alert.persistence_id().rsplit_once('.')?;
+    let (job, index) = parse_volume_id(missing)?;
+
+    let mut volumes = registry.agents.values().flat_map(|agent| agent.list_job_volumes());
+    let (other, _) = volumes.find(|(id, volume)| {
+        *id != missing
+            && parse_volume_id(id) == Some((job, index))
+            && volume_name(volume).is_some_and(|(role, _)| role == alert.role())
+    })?;
+
+    let why = format!(
+        "the directory {} is gone or not mounted; its data may have moved since the backup",
+        alert.path()
+    );
+    let remedy = format!(
+        "if so, run `tepui volume adopt {}` unless that is in use, and then `tepui volume delete {}`; otherwise \
+         mount its disk",
+        quote(other),
+        quote(missing)
+    );
+    Some(Cause::reported(&why, &remedy, &format!("tepui volume list {}", quote(job))))
 }
 
 fn describe_unclaimed(agent: &AgentRecord, id: &str) -> Option<Problem> {
@@ -138,4 +167,46 @@ fn describe_shortage(agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
 
 fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tepui_proto::placement::OWNER_LABEL;
+    use tepui_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn after_a_restore_a_missing_volume_points_to_the_other_one_of_its_instance() {
+        let labels = vec![v1::Label { key: Some(OWNER_LABEL.into()), value: Some("db.0.9".into()) }];
+        let reservation = v1::resource::ReservationInfo {
+            role: Some("web".into()),
+            labels: Some(v1::Labels { labels }),
+            ..Default::default()
+        };
+        let mut volume = v1::Resource { reservations: vec![reservation], ..Default::default() };
+        volume.disk.get_or_insert_default().persistence.get_or_insert_default().id = Some("db.0.9.0".into());
+
+        let mut registry = Registry::default();
+        let agent = AgentRecord { converted: vec![volume], resources_version: 1, ..Default::default() };
+        registry.agents.insert("a".into(), Arc::new(agent));
+        registry.former_clusters.push_back(Arc::default());
+
+        for (role, id, has_moved) in [
+            ("web", "db.0.7.0", true),
+            ("web", "db.1.7.0", false),
+            ("web", "db.0.9.0", false),
+            ("etl", "db.0.7.0", false),
+        ] {
+            let alert = VolumeAlert {
+                role: Some(role.into()),
+                persistence_id: Some(id.into()),
+                ..Default::default()
+            };
+            let remedy = describe_missing(&registry, &AgentRecord::default(), &alert).cause.remedy;
+            assert_eq!(remedy.contains("`tepui volume adopt db.0.9`"), has_moved, "{role} {id}");
+        }
+    }
 }

@@ -47,7 +47,8 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
             problems.push(problem);
             continue;
         }
-        problems.extend(detector.check_failures(driver).or_else(|| detector.check_stream(driver)));
+        problems.extend(detector.check_failures(driver));
+        problems.extend(detector.check_stream(driver));
         problems.extend(detector.check_wals(driver));
         problems.extend(detector.list_raised_problems(driver));
         problems.extend(detector.check_queued(driver));
@@ -488,5 +489,7 @@ impl Detector<'_> {
 fn has_ended_with_host(registry: &Registry, attempt: &Attempt) -> bool {
     let exit = attempt.outcome.as_ref().and_then(|outcome| outcome.exit_code.or(outcome.signal));
     let agent = ids::from_wire(attempt.agent_id.as_ref());
-    exit.is_none() && has_returned_since(registry, &agent, attempt.started_at_ms())
+    let is_lost = registry.is_gone(&agent)
+        || registry.agents.get(&agent).is_some_and(|record| record.unreachable_ms.is_some());
+    exit.is_none() && (is_lost || has_returned_since(registry, &agent, attempt.started_at_ms()))
 }

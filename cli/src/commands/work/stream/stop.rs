@@ -5,19 +5,27 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use serde_json::{Value, json};
+use tepui_http::auth::CAN_I_PATH;
+use tepui_http::secrets::{SECRETS_PATH, SecretInfo};
+use tepui_proto::secret::referenced_names;
+use tepui_proto::v1;
 use tepui_sdk::artifacts;
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_sdk::tepui::operator::{Driver, DriverSpec, DriverState};
 use tepui_streaming::receiver::RECEIVERS_KEY;
 use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
 
 use super::{control, savepoint};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
 use crate::output;
+use crate::refusal::Refusal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags of `tepui stream stop`.
 #[derive(Clone, Debug, clap::Args)]
@@ -67,6 +75,14 @@ pub(crate) async fn begin(client: &Client, driver: &Driver) -> anyhow::Result<()
     let mut spec = driver.spec.clone().unwrap_or_default();
     publish_only(&mut spec);
 
+    if let Some(secret) = Box::pin(find_missing_secret(client, &spec)).await {
+        anyhow::bail!(Refusal::invalid(format!(
+            "{0} was not stopped, because its final driver needs the deleted secret {secret}; use `tepui secret \
+             set`, or `tepui kill-driver {0}`, which leaves its last output unpublished until it resumes",
+            spec.name()
+        )));
+    }
+
     if drivers::is_terminal(driver) {
         let uris = &spec.command.get_or_insert_default().uris;
         artifacts::renew(client, uris)
@@ -77,6 +93,30 @@ pub(crate) async fn begin(client: &Client, driver: &Driver) -> anyhow::Result<()
         client.update_driver(spec, None).await.context("stop the driver")?;
     }
     Ok(())
+}
+
+/// Returns a secret that the driver needs, and that is known not to exist.
+async fn find_missing_secret(client: &Client, spec: &DriverSpec) -> Option<String> {
+    let task = v1::TaskInfo {
+        command: spec.command.clone(),
+        container: spec.container.clone(),
+        ..Default::default()
+    };
+    let mut wanted = Vec::from_iter(referenced_names(&task).map(str::to_owned));
+    if wanted.is_empty() {
+        return None;
+    }
+
+    let listed = api::send(client.caller(), SECRETS_PATH, None, LOOKUP_TIMEOUT).await.ok()?;
+    let listed: Vec<SecretInfo> = api::decode(&listed).ok()?;
+    wanted.retain(|name| listed.iter().all(|secret| secret.role != spec.role() || secret.name != *name));
+    let missing = wanted.pop()?;
+
+    // A user may use secrets without the right to list them.
+    let question = json!({"action": "list_secrets", "object": spec.role()}).to_string().into_bytes();
+    let decision = api::send(client.caller(), CAN_I_PATH, Some(question), LOOKUP_TIMEOUT).await.ok()?;
+    let decision: Value = api::decode(&decision).ok()?;
+    (decision["allowed"] == true).then_some(missing)
 }
 
 pub(crate) async fn wait_until_published(

@@ -285,7 +285,14 @@ async fn find_unused(id: &str, args: &ClientArgs) -> anyhow::Result<VolumeSet> {
 }
 
 async fn adopt(id: &str, args: &DriverArgs) -> anyhow::Result<()> {
-    let set = find_unused(id, &args.client).await?;
+    let mut set = find_unused(id, &args.client).await?;
+    Box::pin(inventory::mark_missing(&args.client, std::slice::from_mut(&mut set))).await;
+    ensure!(
+        set.state != VolumeState::Missing,
+        "{id} is missing on {}; mount its disk, or run `tepui volume delete {id}`",
+        set.location.host
+    );
+
     let (job, index) = set.job.zip(set.index).context("no job has created these volumes")?;
     let transfer = InstanceArgs { job, index }.select(args).await?;
     ensure!(transfer.job.driver.role() == set.role, "these volumes belong to a job in role {}", set.role);

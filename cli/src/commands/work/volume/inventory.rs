@@ -50,7 +50,7 @@ pub(super) enum VolumeState {
     Unknown,
     /// An instance has them, but no registered agent.
     Unavailable,
-    /// Their agent does not find the directory of one. Only the list shows this.
+    /// Their agent does not find the directory of one. Only [`mark_missing`] sets this.
     Missing,
     /// Another framework has created it.
     Foreign,

@@ -36,6 +36,7 @@ pub enum SourceError {
     #[error(
         "requests {from} to {} of sender {sender} were acknowledged but are no longer on any disk, \
          or the sender skipped these numbers or sent them out of order; \
+         submit the job again while the sender repeats them, or \
          set `source.on_gap = \"skip\"` to continue without them and without those of any further gap", to - 1
     )]
     LostRequests { sender: String, from: u64, to: u64 },

@@ -425,7 +425,7 @@ impl WalEnumerator {
         let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
         let holds_watermark = self.job.uses_watermark() && self.may_hide_wal(unreachable);
         let stall_reason = if agents.is_empty() {
-            let remedy = "have the sender repeat it, or give it up with `source.on_gap = \"skip\"`";
+            let remedy = "unless it arrives within seconds, `source.on_gap` applies";
             gap.map(|gap| {
                 format!("request {} of sender {} has not been found yet; {remedy}", gap.missing, gap.sender)
             })

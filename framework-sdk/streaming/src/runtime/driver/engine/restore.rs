@@ -6,11 +6,14 @@ use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::Refused;
 use crate::connectors::sink::rolling::repair_from_copies;
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
-use crate::language::job::{Input, Job};
+use crate::language::job::{Input, Job, SinkTarget};
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
+use crate::storage::problems::ProblemKind;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore};
 use crate::storage::{Disk, FileFault, read_verified};
+
+const SINK_REALIGNED: ProblemKind = ProblemKind("sink_realigned");
 
 /// Prepares a register that `generation` is about to claim, if a former cluster has written it.
 pub(super) async fn adopt_restored(
@@ -73,6 +76,23 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 return Err(Refused { key: "sink", message }.into());
             }
             verified => verified?,
+        }
+
+        // It is stored first, so that no crash hides it.
+        if matches!(self.setup.job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_)) {
+            let message = format!(
+                "the sink was realigned at batch {}: if it was ahead, the input that the job reads again is in it \
+                 twice, and if it was behind, rows are missing",
+                self.register.committed.batch
+            );
+            let remedy = "check the rows since the backup, and remove duplicates";
+            self.stalls.problems().raise_until_dismissed(
+                SINK_REALIGNED,
+                &self.setup.job.name,
+                &message,
+                remedy,
+            );
+            self.write_extended(self.register.clone(), self.extension.clone()).await?;
         }
 
         self.publisher.realign(&self.setup.job, self.setup.disk, &self.register, &self.stalls).await

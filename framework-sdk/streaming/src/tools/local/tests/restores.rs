@@ -185,7 +185,9 @@ async fn a_topic_gets_only_the_rows_since_the_backup_again() {
         dir.path(),
         &format!("sink = {{ kind = 'kafka', brokers = '{}', topic = 'rows' }}", broker.servers()),
     );
-    run_past_backup(&job, Point::Committed).await.finish_with_realignment(&job).await;
+    let backup = run_past_backup(&job, Point::Committed).await;
+    backup.finish_with_realignment(&job).await;
+    assert!(backup.read_register().await.to_string().contains("sink_realigned"));
 
     let rows = broker.committed(&["rows".to_owned()]).await;
     assert_eq!(rows.len() as u64, RECORDS + 30);
