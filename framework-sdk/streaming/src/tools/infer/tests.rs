@@ -176,8 +176,8 @@ async fn report_drift(before: &[(&str, &[u8])], after: &[(&str, &[u8])]) -> Stri
 #[tokio::test]
 async fn a_job_reports_what_its_sample_missed() {
     let csv: (&str, &[u8]) = ("in/a.csv", b",id,v\n0,1,1.5\n");
-    let json: (&str, &[u8]) = ("in/a.jsonl", b"{\"id\":1,\"note\":null}\n");
-    let cases: [(_, &str, &[u8], &[&str]); 9] = [
+    let json: (&str, &[u8]) = ("in/a.jsonl", b"{\"id\":1,\"note\":null}\n{\"id\":1}\n");
+    let cases: [(_, &str, &[u8], &[&str]); 10] = [
         (csv, "in/b.csv", b"id,v,fax,\n2,2.25,,\n", &[]),
         (csv, "in/b.csv", b"id,v,fax\n2,1,\n3,1,55\n", &["`fax` (line 3 of b.csv)", "ignored_columns"]),
         (
@@ -188,14 +188,25 @@ async fn a_job_reports_what_its_sample_missed() {
         ),
         (csv, "in/b.csv", b"id,v\n2,1.11\n3,1.10\n", &["`v` (line 3 of b.csv)", "type = \"text\""]),
         (csv, "in/day=1/b.csv", b"id,v\n2,1\n", &["`day` (line 2 of day=1/b.csv)"]),
-        (json, "in/b.jsonl", b"{\"id\":2,\"coupon\":null}\n", &[]),
+        (json, "in/b.jsonl", b"{\"id\":2,\"note\":null,\"coupon\":null}\n", &[]),
         (
             json,
             "in/b.jsonl",
-            b"{}\n{\"coupon\":\"x\"}\n",
+            b"{\"ID\":2,\"note\":null}\n",
+            &["failed", "line 1 of b.jsonl", "no member `id`"],
+        ),
+        (
+            json,
+            "in/b.jsonl",
+            b"{\"id\":2}\n{\"id\":3,\"coupon\":\"x\"}\n",
             &["`coupon` (line 2 of b.jsonl)", "source.columns"],
         ),
-        (json, "in/b.jsonl", b"{\"note\":[1]}\n", &["`note` (line 1 of b.jsonl)", "type = \"json\""]),
+        (
+            json,
+            "in/b.jsonl",
+            b"{\"id\":2,\"note\":[1]}\n",
+            &["`note` (line 1 of b.jsonl)", "type = \"json\""],
+        ),
         (json, "in/b.jsonl", b"{\"id\":\"7\"}\n", &["`id` (line 1 of b.jsonl)", "type = \"json\""]),
     ];
     for (sampled, name, content, expected) in cases {

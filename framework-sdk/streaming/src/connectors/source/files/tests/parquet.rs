@@ -47,7 +47,7 @@ impl Watched {
 
 #[test]
 fn a_file_continues_under_any_name_codec_and_row_groups() {
-    let mut watched = Watched::new("");
+    let mut watched = Watched::new("similar_files = 'continue'");
     watched.put("a.parquet", encode(&spell(0..1000), 300, SinkCompression::Zstd));
     assert_eq!(watched.scan_rows(400), "a.parquet 0..400");
 
