@@ -127,6 +127,13 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
         report.warnings.extend(list_change_warnings(trees, &topic.topic));
     }
 
+    let is_log = topic.decoding.debezium.is_some() && !job.stamps_changes();
+    if is_log && !topic.skip_tombstones && messages.iter().any(Message::is_tombstone) {
+        let warning =
+            "a tombstone follows each deletion, which therefore counts twice; set `source.skip_tombstones`";
+        report.warnings.push(warning.to_owned());
+    }
+
     // The sample need not have a deletion to show that one would fail.
     let keys = job.list_deletion_keys();
     if let Some(trees) = &mut trees

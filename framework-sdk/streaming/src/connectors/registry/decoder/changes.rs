@@ -6,7 +6,6 @@ use super::findings::{ChangeFindings, is_after};
 use super::{Tree, TreeDecoder};
 use crate::connectors::registry::datum::{Absence, Datum};
 use crate::connectors::registry::debezium::{FieldHazards, list_avro_hazards};
-use crate::connectors::registry::error::{MessageError, PayloadError};
 use crate::connectors::registry::framing::MessagePart;
 use crate::connectors::registry::stamp::is_from_postgres;
 use crate::connectors::registry::writer::WriterType;
@@ -15,9 +14,6 @@ use crate::connectors::source::decode::Row;
 use crate::connectors::source::kafka::Message;
 use crate::language::job::{Correction, Job, MirrorKey, Taken};
 use crate::language::value::{Type, Value};
-
-/// The end of the year 9999.
-const MAX_PLAUSIBLE_MICROS: i128 = 253_402_300_800_000_000;
 
 /// What a decoder knows about the job's use of changes, and has learned from its messages.
 #[derive(Default)]
@@ -131,9 +127,6 @@ impl TreeDecoder<'_> {
             {
                 let is_absent = value.is_null() && self.lacks_field(index, row);
                 self.record_sighting(index, is_absent, stamp, change.has_types)?;
-                if !change.has_types {
-                    self.check_time_unit(index, value, row)?;
-                }
             }
         }
 
@@ -191,24 +184,6 @@ impl TreeDecoder<'_> {
             return Ok(None);
         }
         Ok(Some(self.parser.build_row(old)?))
-    }
-
-    /// Refuses microseconds or nanoseconds that were taken for milliseconds, because nothing states their unit.
-    fn check_time_unit(&self, index: usize, value: &Value, row: &Datum<'_>) -> Result<(), ReadError> {
-        let is_implausible = self.source.columns[index].kind.is_time()
-            && value.epoch_micros().is_some_and(|micros| micros.abs() > MAX_PLAUSIBLE_MICROS);
-        if is_implausible
-            && self.topic.decoding.fields[index].semantic_type.is_none()
-            && matches!(self.find(index, row), Ok(Datum::Int(_)))
-        {
-            let cause = PayloadError::Invalid(
-                "the time is after the year 9999; set the column's `semantic_type`, such as \"MicroTimestamp\"",
-            );
-            return Err(
-                MessageError::Column { column: self.source.columns[index].name.clone(), cause }.into()
-            );
-        }
-        Ok(())
     }
 
     fn record_sighting(

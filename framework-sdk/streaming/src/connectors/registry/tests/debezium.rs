@@ -99,7 +99,7 @@ fn bits_begin_with_the_highest() {
 
 #[test]
 fn microseconds_are_not_taken_for_milliseconds() {
-    assert_has(&read_insert("a:time", json!({ "a": 1_700_000_000_000_000_i64 })), "semantic_type");
+    assert_has(&read_insert("a:time", json!({ "a": 1_700_000_000_000_000_i64 })), "unix_us");
 }
 
 #[test]

@@ -67,7 +67,6 @@ fn a_job_that_would_not_mirror_its_table_is_warned_of() {
         (format!("{mirror}\n[[operators]]\nfilter = 'id > 0'"), ""),
         ("[[operators]]\nfilter = 'id > 0'".to_owned(), "the filter on `id` drops changes"),
         (format!("{mirror}\n[deduplicate]\nkeys = ['id']\nwithin = '1h'"), "deduplicate: keeps the first"),
-        (String::new(), "source.skip_tombstones: a tombstone follows"),
         (table.to_owned(), "sink: deleted rows stay"),
         ("[[operators]]\nproject = [{ column = 'id' }]".to_owned(), "sink: the output lacks `gone`"),
         ("[aggregate]\nvalues = [{ function = 'count', as = 'n' }]".to_owned(), "aggregate: counts changes"),

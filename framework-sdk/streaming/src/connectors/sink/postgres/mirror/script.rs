@@ -36,7 +36,7 @@ pub(super) fn create_line_details() -> String {
 pub(super) fn create_truncated_keys(key: &[String]) -> String {
     format!(
         "CREATE TABLE {TRUNCATED_KEYS} (id bytea) ON COMMIT DROP; \
-         CREATE TABLE {KEY_TYPE} ON COMMIT DROP AS SELECT {} FROM pg_temp.{TEMP_TABLE} WITH NO DATA",
+         CREATE TEMPORARY TABLE {KEY_TYPE} ON COMMIT DROP AS SELECT {} FROM pg_temp.{TEMP_TABLE} WITH NO DATA",
         quoted_list(key.iter().map(String::as_str))
     )
 }

@@ -338,12 +338,6 @@ impl Job {
             )),
             _ if !self.keeps_column(marker) => warnings
                 .push(format!("sink: the output lacks `{marker}`, so a deletion looks like an update to nulls")),
-            SinkTarget::Table(_) => {}
-            _ if !topic.skip_tombstones => warnings.push(
-                "source.skip_tombstones: a tombstone follows each deletion, which is therefore written twice; set it \
-                 to true"
-                    .to_owned(),
-            ),
             _ => {}
         }
         warnings

@@ -52,7 +52,7 @@ impl Job {
 
         let is_covered = |input: &str| {
             sink_key.iter().any(|name| match select.iter().find(|(column, _)| column.name == *name) {
-                Some((_, text)) => mentions(text, &quote_name(input)),
+                Some((_, text)) => mentions(text, input),
                 None => name == input,
             })
         };

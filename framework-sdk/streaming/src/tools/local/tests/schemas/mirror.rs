@@ -210,7 +210,7 @@ async fn what_may_make_a_mirror_differ_is_a_problem() {
 
     for (name, records, is_reported) in [
         ("wrapped", vec![send(0, 1, &wrapped)], true),
-        ("with_old_row", vec![send(0, 1, &full)], false),
+        ("complete", vec![send(0, 1, &full)], false),
         ("large", vec![update(0, 1, 1, vec![0.125; 768]), update(0, 2, 1, Value::Null)], true),
         ("small", vec![update(0, 1, 1, vec![0.125]), update(0, 2, 1, Value::Null)], false),
     ] {
@@ -260,7 +260,7 @@ async fn a_mirror_copies_identities_infinities_and_json_nulls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_default_that_may_stand_for_null_is_warned_of_until_a_null_arrives() {
+async fn a_check_warns_of_defaults_in_place_of_null_and_of_tombstones_in_a_log() {
     let fixture = Fixture::start().await;
     let field = json!({ "field": "v", "type": "string", "optional": true, "default": "none" });
     let schema =
@@ -274,4 +274,7 @@ async fn a_default_that_may_stand_for_null_is_warned_of_until_a_null_arrives() {
             .await;
         assert_eq!(fixture.check(&settings).contains("replace.null.with.default"), is_warned);
     }
+
+    fixture.produce([Record::tombstone("in", r#"{"id":1}"#)]).await;
+    assert_has(&fixture.check(&settings), "set `source.skip_tombstones`");
 }
