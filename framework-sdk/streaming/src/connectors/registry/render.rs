@@ -21,8 +21,9 @@ const DAY_SECONDS: i128 = 86_400;
 /// What PostgreSQL's driver has for an infinite timestamp. Debezium takes it for microseconds or milliseconds, or
 /// sends the limit of a 64-bit integer.
 const INFINITE_MICROS: i128 = 9_223_372_036_825_200_000;
-/// The same as days, after an overflow of 32 bits.
-const INFINITE_DAYS: [(i64, &str); 2] = [(-2_147_472_692, "infinity"), (-2_147_472_691, "-infinity")];
+/// Debezium's infinite dates: 5877611-06-21, or in older versions -5877611-06-21, and -5877611-06-22.
+const INFINITE_DAYS: [(i64, &str); 3] =
+    [(2_146_033_979, "infinity"), (-2_147_472_692, "infinity"), (-2_147_472_691, "-infinity")];
 /// A longer length is that of a `varbit` without a limit.
 const MAX_PADDED_BITS: u32 = 65_535;
 const WRONG_ENCODING: PayloadError =

@@ -89,7 +89,8 @@ fn without_the_wrapper_the_columns_give_the_types() {
 
 #[test]
 fn bits_begin_with_the_highest() {
-    let bits = json!({ "field": "a", "type": "bytes", "name": "io.debezium.data.Bits", "parameters": { "length": "12" } });
+    let name = "io.debezium.data.Bits";
+    let bits = json!({ "field": "a", "type": "bytes", "name": name, "parameters": { "length": "12" } });
     let schema =
         json!({ "type": "struct", "fields": [{ "field": "after", "type": "struct", "fields": [bits] }] });
     let value = Some(json!({ "schema": schema, "payload": { "op": "r", "after": { "a": "AwE=" } } }));

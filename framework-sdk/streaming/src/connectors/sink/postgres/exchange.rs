@@ -47,7 +47,8 @@ pub(super) fn exchange_values(statements: &Statements, retries: &str, unchanged:
             AND has_table_privilege({table_id}, 'DELETE')
             AND NOT (SELECT relhasrules FROM pg_class WHERE oid = {table_id})
             AND NOT EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 8 <> 0
-                AND (tgrelid = {table_id} OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = {table_id})))
+                AND (tgrelid = {table_id}
+                    OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = {table_id})))
             AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = {table_id} AND confdeltype <> 'a')
         THEN BEGIN
             WITH latest AS (SELECT DISTINCT ON ({key}) * FROM (SELECT number AS tepui_row, (fields).*

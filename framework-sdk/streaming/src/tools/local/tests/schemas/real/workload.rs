@@ -1,7 +1,7 @@
 //! A seeded workload on PostgreSQL, mirrored through Debezium in Kafka Connect and Apache Kafka.
 //!
-//! Keys and unique values change, a column is renamed, the topic grows, and the connector and the job are killed. Both a
-//! live mirror and a replay must end with the source's rows.
+//! Keys and unique values change, a column is renamed, the topic grows, and the connector and the job are killed. Both
+//! a live mirror and a replay must end with the source's rows.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
