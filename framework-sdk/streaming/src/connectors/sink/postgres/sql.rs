@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::unchanged::UnchangedColumn;
 use crate::language::job::PostgresTable;
-use crate::language::value::{Column, Type};
+use crate::language::value::{Column, Type, scaled_decimal};
 use crate::storage::register::Register;
 
 /// Settings of every transaction.
@@ -344,7 +344,7 @@ fn sql_type(kind: Type) -> &'static str {
     match kind {
         Type::Text => "text",
         Type::Int => "bigint",
-        Type::Decimal | crate::language::value::scaled_decimal!() => "numeric",
+        Type::Decimal | scaled_decimal!() => "numeric",
         Type::Float => "double precision",
         Type::Bool => "boolean",
         Type::Time | Type::TimeMicros => "timestamptz",

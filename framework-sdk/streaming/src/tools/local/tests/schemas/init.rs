@@ -206,26 +206,36 @@ async fn debezium_is_detected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_decimal_that_its_column_cannot_hold_is_warned_of() {
     let fixture = Fixture::start().await;
-    let fields = [("fits", 18, 6), ("whole", 18, 0), ("wide", 20, 2), ("fine", 12, 8)].map(
-        |(name, precision, scale)| {
-            let kind =
-                json!({ "type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale });
-            json!({ "name": name, "type": kind })
-        },
-    );
+    let fields = [
+        ("fits", 18, 6),
+        ("whole", 18, 0),
+        ("wide", 40, 2),
+        ("fine", 30, 20),
+        ("large", 20, 2),
+        ("coins", 12, 8),
+    ]
+    .map(|(name, precision, scale)| {
+        let kind =
+            json!({ "type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale });
+        json!({ "name": name, "type": kind })
+    });
     let schema = json!({ "type": "record", "name": "R", "fields": fields }).to_string();
     let id = fixture.registry.add("in-value", "AVRO", &schema);
-    fixture.produce([Record::new("in", frame(id, &b"\x02\x07".repeat(4)))]).await;
+    fixture.produce([Record::new("in", frame(id, &b"\x02\x07".repeat(6)))]).await;
 
     let warnings = fixture.infer(false).unwrap().warnings;
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert_has(&warnings[0], "`wide` is a decimal, which holds 12 digits");
-    assert_has(&warnings[0], "decimal(20,2)");
-    assert_has(&warnings[1], "`fine` is text, because it has 8 digits");
+    assert_has(&warnings[0], "decimal(40,2)");
+    assert_has(&warnings[1], "`fine` is text, because it has 20 digits");
 
     let (columns, rows) = fixture.infer_and_run(false).await;
-    assert_eq!(columns, "fits:decimal whole:int wide:decimal fine:text");
+    assert_eq!(
+        columns,
+        "fits:decimal whole:int wide:decimal fine:text large:decimal(38,2) coins:decimal(38,8)"
+    );
     assert_eq!(rows[0]["whole"], 7);
+    assert_eq!(rows[0]["coins"], 7e-8);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

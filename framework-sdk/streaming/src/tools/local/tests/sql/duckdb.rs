@@ -171,7 +171,7 @@ fn is_same_row(left: &[Json], right: &[Json], columns: &[Column]) -> bool {
 
 fn is_same(left: &Json, right: &Json, kind: Type) -> bool {
     if let (Some(left), Some(right)) = (left.as_f64(), right.as_f64()) {
-        let rounding = if kind == Type::Decimal { DECIMAL_TOLERANCE } else { 0.0 };
+        let rounding = if kind.is_decimal() { DECIMAL_TOLERANCE } else { 0.0 };
         return (left - right).abs() <= rounding + FLOAT_TOLERANCE * left.abs().max(1.0);
     }
 

@@ -169,18 +169,18 @@ async fn rows_are_sorted_and_limited() {
 #[tokio::test]
 async fn decimals_are_ordered_before_they_are_rounded() {
     assert_results(&[
-        ("SELECT n, n / 1000000000.0 AS x FROM source ORDER BY x, price DESC LIMIT 2", "n,x | -2,0 | 1,0"),
-        ("SELECT DISTINCT n, n / 1000000000.0 AS x FROM source ORDER BY x LIMIT 1", "n,x | -2,0"),
+        ("SELECT n, n / 2000000000.0 AS x FROM source ORDER BY x, price DESC LIMIT 2", "n,x | -2,0 | 1,0"),
+        ("SELECT DISTINCT n, n / 2000000000.0 AS x FROM source ORDER BY x LIMIT 1", "n,x | -2,0"),
         (
-            "SELECT shop FROM source GROUP BY shop ORDER BY sum(n) / 1000000000.0",
+            "SELECT shop FROM source GROUP BY shop ORDER BY sum(n) / 2000000000.0",
             "shop | south | north | west",
         ),
         (
-            "SELECT shop, avg(n / 1000000000.0) AS x FROM source GROUP BY 1 ORDER BY x LIMIT 1",
+            "SELECT shop, avg(n / 2000000000.0) AS x FROM source GROUP BY 1 ORDER BY x LIMIT 1",
             "shop,x | south,0",
         ),
         (
-            "SELECT max_by(n, n / 1000000000.0), min_by(n, price / 1000000000) FROM source",
+            "SELECT max_by(n, n / 2000000000.0), min_by(n, price / 2000000000) FROM source",
             "max_by,min_by | 5,5",
         ),
     ])
@@ -189,11 +189,11 @@ async fn decimals_are_ordered_before_they_are_rounded() {
 
 #[tokio::test]
 async fn decimals_are_keys_before_they_are_rounded() {
-    let small = "(SELECT shop, abs(n) / 1000000000.0 AS x FROM source WHERE n <> 1)";
+    let small = "(SELECT shop, abs(n) / 2000000000.0 AS x FROM source WHERE n <> 1)";
     assert_results(&[
         (&format!("SELECT x, count(*) FROM {small} GROUP BY x"), "x,count | 0,2 | 0,1 | 0,1"),
         (
-            &format!("SELECT x * 1000000000 AS n FROM {small} GROUP BY x HAVING x > 0 ORDER BY x DESC"),
+            &format!("SELECT x * 2000000000 AS n FROM {small} GROUP BY x HAVING x > 0 ORDER BY x DESC"),
             "n | 5 | 4 | 2",
         ),
         (&format!("SELECT DISTINCT x, shop FROM {small}"), "x,shop | 0,south | 0,north | 0,north"),
@@ -208,7 +208,7 @@ async fn decimals_are_keys_before_they_are_rounded() {
 
 #[tokio::test]
 async fn groups_are_ranked_before_they_are_rounded() {
-    for rank in ["avg(-n / 1000000000.0)", "sum(-n) / 1000000000.0", "avg(1 - n / 1000000000.0)"] {
+    for rank in ["avg(-n / 2000000000.0)", "sum(-n) / 2000000000.0", "avg(1 - n / 2000000000.0)"] {
         let sql = format!(
             "SELECT shop FROM (SELECT shop FROM source GROUP BY shop, date_bin(INTERVAL '1 year', t) \
              QUALIFY row_number() OVER (PARTITION BY window_start ORDER BY {rank} DESC) <= 1)"

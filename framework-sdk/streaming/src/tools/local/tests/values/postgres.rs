@@ -52,4 +52,19 @@ async fn values_arrive_unchanged_and_no_day_is_early_in_silence() {
     let notes = run_job(&in_zone("America/Chicago")).await.unwrap();
     assert!(notes[0].contains("its day in UTC"), "{notes:?}");
     assert_eq!(Server::query(&url, "SELECT day FROM days").await, [["2024-03-01"]]);
+
+    Server::query(&url, "CREATE TABLE months (day date, x numeric)").await;
+    let dir = create_input("a.csv", "day,x\n2024-03-09,1e-18\n");
+    let compute = |day: &str| {
+        let keys = format!(
+            "zone = 'Europe/Berlin'\n\
+             columns = [{{ name = 'day', type = 'date' }}, {{ name = 'x', type = 'decimal(38,18)' }}]\n\
+             [[operators]]\nmap = \"{day}\"\nas = 'day'"
+        );
+        create_job(dir.path(), &url, "months", &keys)
+    };
+    let error = run_job(&compute("date_trunc('month', day)")).await.unwrap_err();
+    assert!(error.contains("cast it to a date"), "{error}");
+    run_job(&compute("date_trunc('month', day)::date")).await.unwrap();
+    assert_eq!(Server::query(&url, "SELECT * FROM months").await, [["2024-03-01", "0.000000000000000001"]]);
 }

@@ -162,8 +162,8 @@ async fn equal_values_are_one_key_in_its_first_spelling() {
 #[tokio::test]
 async fn a_computed_decimal_is_looked_up_before_it_is_rounded() {
     // The terms of the second quotient are near the limit of 128 bits.
-    for key in ["n / 10000000.0", "n / 10000000.0 * 200.0 * 0.5 * 0.01 * 1.0"] {
-        let dir = create_input("a.csv", "n\n10000000\n10000001\n");
+    for key in ["n / 20000000.0", "n / 20000000.0 * 200.0 * 0.5 * 0.01 * 1.0"] {
+        let dir = create_input("a.csv", "n\n20000000\n20000001\n");
         fs::write(dir.path().join("rates.csv"), "k,rate\n1,one\n").unwrap();
         let join = format!(
             "columns = [{{ name = 'n', type = 'int' }}]\n\
@@ -172,7 +172,7 @@ async fn a_computed_decimal_is_looked_up_before_it_is_rounded() {
         );
         let job = create_job(dir.path(), "in", "out", "csv", &join);
         run_job(&job).await.unwrap();
-        assert_eq!(read_output(&job), "n,k,rate\n10000000,1,one\n10000001,1,\n", "{key}");
+        assert_eq!(read_output(&job), "n,k,rate\n20000000,1,one\n20000001,1,\n", "{key}");
     }
 }
 

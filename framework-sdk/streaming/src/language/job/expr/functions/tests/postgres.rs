@@ -292,6 +292,9 @@ fn is_same(value: &Value, theirs: Option<&str>) -> bool {
             let rounded = exact.with_scale_round(6, bigdecimal::RoundingMode::HalfUp);
             Type::Decimal.parse(&rounded.to_plain_string()).as_ref() == Some(value)
         }
+        Value::ScaledDecimal { scale, .. } => {
+            Type::with_scale((*scale).into()).parse(theirs).as_ref() == Some(value)
+        }
         Value::Float(float) => is_near(float.get().abs() * 1e-13 + 1e-16),
         Value::Time(_) | Value::TimeMicros(_) => {
             parse_precise(theirs, Some(&Zone::utc())).and_then(|time| time.micros()).map(i128::from)
