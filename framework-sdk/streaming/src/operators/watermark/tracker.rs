@@ -72,6 +72,9 @@ pub(crate) struct WatermarkTracker {
     /// The latest claim of the producers that have become idle since the last counted record.
     #[serde(skip_serializing_if = "Option::is_none")]
     claimed_ms: Option<i64>,
+    /// The last batch left unread input. That may be older than a claim, and so does not contradict it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    had_unread: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     producers: BTreeMap<String, Producer>,
     /// Oldest first.
@@ -222,13 +225,15 @@ impl WatermarkTracker {
     }
 
     fn forget_idle(&mut self, has_counted: bool, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
-        if has_counted {
+        let had_unread = std::mem::replace(&mut self.had_unread, !batch.unread.is_empty());
+        let is_contradicted = has_counted && !had_unread;
+        if is_contradicted {
             self.claimed_ms = None;
         }
 
         self.producers.retain(|name, producer| {
             let stays = producer.is_active(policy, batch) || batch.unread.contains_key(name.as_str());
-            if !stays && (!has_counted || producer.seen_at == batch.running_ms) {
+            if !stays && (!is_contradicted || producer.seen_at == batch.running_ms) {
                 self.claimed_ms = self.claimed_ms.max(producer.find_claim(policy, batch));
             }
             stays

@@ -51,6 +51,7 @@ async fn a_released_job_keeps_its_watermark_and_reports_late_records() {
     let mut stored = fixture.stored_register().await;
     stored.as_object_mut().unwrap().retain(|key, _| key != "holds_watermark" && !key.ends_with("files"));
     stored["format"] = 2.into();
+    stored["rules"] = "v2".into();
     fixture.register.replace(&stored);
     let totals = fixture.run_to_end(&job).await.unwrap().totals;
     assert_eq!((totals.records, totals.dropped_late), (40, 30));

@@ -333,7 +333,7 @@ async fn corrupt_or_invalid_savepoints_are_rejected() {
     let intact = fs::read_to_string(&file).unwrap();
     for (text, expected) in [
         (intact.replacen("\"batch\":7", "\"batch\":8", 1), "SHA-256"),
-        (intact.replacen("\"format\":4", "\"format\":9", 1), "format 9"),
+        (intact.replacen("\"format\":5", "\"format\":9", 1), "format 9"),
         ("{}".to_owned(), "is not a valid savepoint"),
     ] {
         assert_ne!(text, intact);

@@ -64,7 +64,8 @@ async fn growing_files_count_once_when_drivers_are_killed_or_fenced() {
                 left == 0 && is_killed
             });
 
-            let error = fixture.run(&[("source.finite", false.into())], probe).await.unwrap_err();
+            let changes = [("source.finite", false.into()), ("source.event_time.on_late", "drop".into())];
+            let error = fixture.run(&changes, probe).await.unwrap_err();
             let is_expected =
                 matches!(error, EngineError::Fenced { .. }) || error.to_string().contains("stopped at");
             assert!(is_expected, "seed {seed}: {error}");
@@ -103,7 +104,11 @@ async fn a_record_waits_only_for_the_next_start_and_its_batch_takes_two_writes()
         seen
     };
 
-    let changes = [("source.finite", false.into()), ("batch.interval_ms", 4000.into())];
+    let changes = [
+        ("source.finite", false.into()),
+        ("batch.interval_ms", 4000.into()),
+        ("source.event_time.max_idle", "0s".into()),
+    ];
     let seen = tokio::select! {
         result = Box::pin(fixture.run(&changes, probe)) => panic!("{result:?}"),
         seen = feeding => seen,
@@ -192,7 +197,8 @@ async fn a_batch_with_slow_slots_stores_its_plan_after_all() {
             }
             (point, batch) == (stop, 2)
         });
-        fixture.run(&[("source.finite", false.into())], SlowSlots(probe)).await.unwrap_err();
+        let changes = [("source.finite", false.into()), ("source.event_time.on_late", "drop".into())];
+        fixture.run(&changes, SlowSlots(probe)).await.unwrap_err();
 
         let (stored, version) = read(&fixture.register).await;
         let planned = stored.plan.map(|plan| plan.batch);

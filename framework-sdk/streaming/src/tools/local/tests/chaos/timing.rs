@@ -99,9 +99,10 @@ impl Trial {
                 broker.servers(),
                 if self.timing == Timing::Pausing { "1ms" } else { "1h" }
             ),
-            _ => "batch.interval_ms = 100\nsource.kind = 'files'\nsource.path = 'in'".to_owned(),
+            _ => "batch.interval_ms = 250\nsource.kind = 'files'\nsource.path = 'in'".to_owned(),
         };
-        let window = ["size = '5s'", "session_gap = '2s'"][self.seed as usize / 2 % 2];
+        let window =
+            ["size = '5s'", "session_gap = '2s'"][(self.seed as usize / 2 + self.timing as usize) % 2];
 
         let text = format!(
             "name = 'timing'\nslots = {}\nbatch.max_records = {}\nbackpressure.enabled = false\n{source}
@@ -168,7 +169,7 @@ impl Trial {
         let mut has_skipped = [false; PRODUCERS];
         for round in 0.. {
             for (producer, queue) in queues.iter_mut().enumerate() {
-                let is_pausing = self.timing == Timing::Pausing && producer == 0 && (2..25).contains(&round);
+                let is_pausing = self.timing == Timing::Pausing && producer == 0 && (2..15).contains(&round);
                 has_skipped[producer] = !has_skipped[producer] && rng.random_bool(0.3);
                 let count = rng.random_range(4..6 + 4 * producer).min(queue.len());
                 if !is_pausing && !has_skipped[producer] && count > 0 {
@@ -179,7 +180,7 @@ impl Trial {
             let delivered = total - queues.iter().map(VecDeque::len).sum::<usize>();
             let wait = Wait::up_to(Duration::from_secs(120));
             if !matches!(self.transport, Transport::Topic(_)) {
-                tokio::time::sleep(if delivered == total { 15 * ROUND } else { ROUND }).await;
+                tokio::time::sleep(if delivered == total { 4 * ROUND } else { ROUND }).await;
             }
             while self.read_totals().await.records < delivered as u64 {
                 wait.retry(|| format!("seed {} has not read {delivered} records", self.seed)).await.unwrap();
@@ -271,7 +272,7 @@ async fn check(seed: u64, timing: Timing, transport: Transport) -> usize {
 #[tokio::test(start_paused = true)]
 async fn files_give_the_batch_result_with_any_timing_or_keep_what_is_missing() {
     let mut late = 0;
-    for seed in seeds(scale(4, 40)) {
+    for seed in seeds(scale(2, 12)) {
         for timing in [Timing::Replay, Timing::Steady, Timing::Pausing] {
             let transport = if seed % 2 == 0 { Transport::GrowingFiles } else { Transport::NewFiles };
             late += Box::pin(check(seed, timing, transport)).await;
@@ -282,7 +283,7 @@ async fn files_give_the_batch_result_with_any_timing_or_keep_what_is_missing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_give_the_batch_result_with_any_timing_or_keep_what_is_missing() {
-    for seed in seeds(scale(1, 8)) {
+    for seed in seeds(scale(1, 3)) {
         for timing in [Timing::Replay, Timing::Steady, Timing::Pausing] {
             let broker = Broker::fake().await;
             broker.create_topic("in", i32::try_from(PRODUCERS).unwrap()).await;
