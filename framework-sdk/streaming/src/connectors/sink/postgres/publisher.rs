@@ -418,6 +418,6 @@ fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<u64,
     Ok(marked)
 }
 
-fn count_rows(register: &Register) -> u64 {
+pub(super) fn count_rows(register: &Register) -> u64 {
     register.committed.outputs.iter().map(|file| file.rows).sum()
 }

@@ -12,7 +12,7 @@ use crate::connectors::registry::ChangeKind;
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::postgres::copy_text::LineConverter;
 use crate::connectors::sink::postgres::error::BatchError;
-use crate::connectors::sink::postgres::publisher::Method;
+use crate::connectors::sink::postgres::publisher::{Method, count_rows};
 use crate::connectors::sink::postgres::rejections::{self, Rejection};
 use crate::connectors::sink::postgres::session::Session;
 use crate::connectors::sink::postgres::sql::{LoadedRows, Statements};
@@ -99,6 +99,11 @@ impl MirrorLoader {
             Instant::now(),
         );
 
+        // Each change that fails costs subtransactions, which would slow down every batch of a backlog.
+        let set_aside =
+            if may_wait && !is_caught_up { batch.set_aside_incomplete(&staged) } else { Vec::new() };
+        let kept_places: Vec<u64> = set_aside.iter().map(|number| number - count_rows(register)).collect();
+
         let ordering = tokio::task::spawn_blocking(move || {
             batch.add_all(staged)?;
             if method == Method::InRanges && batch.layout.deletion.is_some() {
@@ -117,7 +122,7 @@ impl MirrorLoader {
 
         let mut loaded = Box::pin(copy_changes(session, statements, &batch.changes, method)).await?;
         Box::pin(copy_keys(session, &batch)).await?;
-        loaded.before = script::clear_waiting(store);
+        loaded.before = script::clear_waiting(store, &kept_places);
         if !batch.truncates.is_empty() {
             Box::pin(self.load_truncated_keys(session, store, &batch)).await?;
             loaded.before +=
@@ -125,7 +130,7 @@ impl MirrorLoader {
         }
         if method == Method::InRanges {
             Box::pin(self.copy_details(session, &batch.changes, may_wait)).await?;
-            loaded.after = script::settle_failed_lines(store);
+            loaded.after = script::settle_failed_lines(store, kept_places.last().copied().unwrap_or(0));
         }
         loaded.after += &script::save_state(store, &batch, &route, is_caught_up);
         Ok(loaded)
@@ -200,11 +205,9 @@ impl MirrorLoader {
         let mut waiting = Vec::new();
         let mut keys = BTreeMap::new();
         if self.has_store {
-            for (change, number) in
-                store.read_waiting(session).await?.into_iter().zip(staged.len() as u64 + 1..)
-            {
+            for (place, change) in store.read_waiting(session).await? {
                 let line = self.layout.restore_row(&change.row).join("\t");
-                waiting.push(self.layout.build_change(line, change.stamp, number));
+                waiting.push(self.layout.build_change(line, change.stamp, count_rows(register) + place));
             }
 
             let sought = staged.iter().chain(&waiting).map(|change| change.key.as_str()).collect();

@@ -85,6 +85,28 @@ impl OrderedBatch {
         }
     }
 
+    /// Removes the waiting changes that lack a value which no `staged` change can supply, and returns their numbers.
+    pub(super) fn set_aside_incomplete(&mut self, staged: &[Change]) -> Vec<u64> {
+        let is_truncate =
+            |change: &Change| change.stamp.is_some_and(|stamp| stamp.kind == ChangeKind::Truncate);
+        if self.changes.is_empty() || staged.iter().any(is_truncate) {
+            return Vec::new();
+        }
+
+        let changed: BTreeSet<&String> = staged.iter().map(|change| &change.key).collect();
+        let mut numbers = Vec::new();
+        self.changes.retain(|change| {
+            let partial = self.keys.get(&change.key).and_then(|state| state.partial.as_ref());
+            let lacks_value = partial.is_some_and(|partial| partial.sources.values().any(Option::is_none));
+            let is_set_aside = lacks_value && !changed.contains(&change.key);
+            if is_set_aside {
+                numbers.push(change.number);
+            }
+            !is_set_aside
+        });
+        numbers
+    }
+
     /// Adds staged changes, in which those of each partition are in the order of their offsets.
     pub(super) fn add_all(&mut self, mut staged: Vec<Change>) -> Result<(), UnknownOrder> {
         staged.iter_mut().for_each(|change| self.place_tombstone(change));

@@ -82,13 +82,20 @@ pub(super) fn truncate(store: MirrorStore, statements: &Statements, deletes_unkn
     )
 }
 
-pub(super) fn clear_waiting(store: MirrorStore) -> String {
-    format!("DELETE FROM {WAITING_TABLE} WHERE mirror = {};", store.id)
+/// Deletes the stored changes, except those at the `kept` places. A full join is never a nested loop.
+pub(super) fn clear_waiting(store: MirrorStore, kept: &[u64]) -> String {
+    let kept = Vec::from_iter(kept.iter().map(u64::to_string)).join(",");
+    format!(
+        "DELETE FROM {WAITING_TABLE} WHERE ctid = ANY (ARRAY(SELECT stored.ctid \
+         FROM (SELECT ctid, place FROM {WAITING_TABLE} WHERE mirror = {}) AS stored \
+         FULL JOIN unnest('{{{kept}}}'::bigint[]) AS kept ON place = kept WHERE kept IS NULL));",
+        store.id
+    )
 }
 
 /// Divides the lines that have failed into those that a later one has replaced, those that wait, and the rejected ones,
 /// which stay in [`LINES_TABLE`] under their staged numbers. 22P02 is the error for an unchanged value that is unknown.
-pub(super) fn settle_failed_lines(store: MirrorStore) -> String {
+pub(super) fn settle_failed_lines(store: MirrorStore, last_place: u64) -> String {
     let id = store.id;
     let lines = format!("pg_temp.{LINES_TABLE}");
     let waits =
@@ -101,7 +108,7 @@ pub(super) fn settle_failed_lines(store: MirrorStore) -> String {
             (SELECT number, bool_or(code IS NULL) OVER (PARTITION BY id ORDER BY number DESC) AS is_settled
             FROM {lines} JOIN {LINE_DETAILS} USING (number)) AS ordered WHERE is_settled);
         INSERT INTO {WAITING_TABLE}
-            SELECT {id}, number, part, message, change, CASE WHEN NOT ({waits}) THEN staged END
+            SELECT {id}, {last_place} + number, part, message, change, CASE WHEN NOT ({waits}) THEN staged END
             FROM {lines} JOIN {LINE_DETAILS} USING (number);
         DELETE FROM {lines} AS lines USING {LINE_DETAILS} AS details WHERE details.number = lines.number AND {waits};
         UPDATE {lines} AS lines SET number = staged

@@ -20,7 +20,7 @@ pub(super) struct Change {
     pub(super) line: String,
     /// `None` if it was staged without one, as by release 0.3.0.
     pub(super) stamp: Option<ChangeStamp>,
-    /// Its row in the staged batch, from 1. Those that have waited are numbered after the last row.
+    /// Its row in the staged batch, from 1. For one that has waited, the last row plus its place in the store.
     pub(super) number: u64,
 }
 

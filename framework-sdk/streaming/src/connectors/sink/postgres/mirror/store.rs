@@ -136,8 +136,11 @@ impl MirrorStore {
         session.run_long_transaction(&statements).await
     }
 
-    /// Returns the waiting changes in their order.
-    pub(super) async fn read_waiting(self, session: &Session) -> Result<Vec<WaitingChange>, PublishError> {
+    /// Returns the waiting changes by their places.
+    pub(super) async fn read_waiting(
+        self,
+        session: &Session,
+    ) -> Result<Vec<(u64, WaitingChange)>, PublishError> {
         let mut changes = Vec::new();
         let mut after: u64 = 0;
         loop {
@@ -149,7 +152,7 @@ impl MirrorStore {
             let rows = session.query(&select).await?;
             for row in &rows {
                 after = parse(row, 0)?;
-                changes.push(decode(row, 1)?);
+                changes.push((after, decode(row, 1)?));
             }
             if rows.len() < PAGE_ROWS {
                 return Ok(changes);
