@@ -110,11 +110,13 @@ pub(crate) async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<
         get_drivers: Some(call::GetDrivers { name: Some(name.to_owned()) }),
         ..Call::default()
     };
-    let request = Request::post(CONSISTENT_READ_PATH, MediaType::Json, wire::encode(MediaType::Json, &call))
+    // JSON would add the defaults of unset fields, and a spec that is sent back would differ from its job file.
+    let encoding = MediaType::Protobuf;
+    let request = Request::post(CONSISTENT_READ_PATH, encoding, wire::encode(encoding, &call))
         .answer_within(ATTEMPT_TIMEOUT);
 
     let answer = Box::pin(client.caller().call(&request, Repeat::Idempotent, client.deadline())).await?;
-    let response: Response = wire::decode(MediaType::Json, &answer.body)?;
+    let response: Response = wire::decode(encoding, &answer.body)?;
     Ok(response.get_drivers.unwrap_or_default().drivers.pop())
 }
 
