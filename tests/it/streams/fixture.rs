@@ -158,7 +158,10 @@ impl SubmittedJob {
     pub(crate) async fn status(&self, flags: &[&str]) -> anyhow::Result<String> {
         let mut command = tokio::process::Command::new(TEPUI);
         command.args(["stream", "status", &self.job.name, "--masters", &self.masters.join(",")]).args(flags);
-        Ok(run_command(&mut command).await?.stdout)
+        let output = run_command(&mut command).await?;
+
+        anyhow::ensure!(!output.stdout.is_empty(), "no status from {output}");
+        Ok(output.stdout)
     }
 
     /// Waits until the API, the CLI and the metrics all report a stall with this reason, or no stall for `None`.
