@@ -163,7 +163,11 @@ impl ChangeStamp {
     }
 
     fn is_newer_in_log(&self, earlier: &Self) -> Option<bool> {
-        let (own, other) = self.position.zip(earlier.position).filter(|_| self.log == earlier.log)?;
+        let own = self.position?;
+        let other = earlier.position?;
+        if self.log != earlier.log {
+            return None;
+        }
 
         // A transaction that is open during a snapshot has changes before its position, which are sent after it.
         let by_reach = own.reach().cmp(&other.reach());

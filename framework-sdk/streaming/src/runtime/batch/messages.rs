@@ -86,7 +86,9 @@ impl SlotRunner {
                         self.add_rowless_message(trees.last_stamp(), progress);
                         continue;
                     };
-                    stamp = trees.last_stamp().filter(|_| task.stamps_changes);
+                    if task.stamps_changes {
+                        stamp = trees.last_stamp();
+                    }
                     replaced_row = trees.take_replaced_row();
                     row
                 }

@@ -1,8 +1,8 @@
 //! Checks of change events, beyond their decoding: their keys, the fields that they lack, and nulls that are no values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::findings::{ChangeFindings, is_after};
+use super::findings::{ChangeFindings, MAX_TABLES, is_after};
 use super::{Tree, TreeDecoder};
 use crate::connectors::registry::datum::{Absence, Datum};
 use crate::connectors::registry::debezium::{FieldHazards, list_avro_hazards};
@@ -14,6 +14,9 @@ use crate::connectors::source::decode::Row;
 use crate::connectors::source::kafka::Message;
 use crate::language::job::{Correction, Job, MirrorKey, Taken};
 use crate::language::value::{Type, Value};
+
+/// The oldest change with a field, and the newest without it.
+type Sighting = (Option<ChangeStamp>, Option<ChangeStamp>);
 
 /// What a decoder knows about the job's use of changes, and has learned from its messages.
 #[derive(Default)]
@@ -29,8 +32,8 @@ pub(super) struct ChangeContext {
     /// The deletion that the last message implies.
     pub(super) replaced_row: Option<Row>,
     pub(super) findings: ChangeFindings,
-    /// For each column, the oldest change with its field and the newest without it.
-    sightings: Vec<(Option<ChangeStamp>, Option<ChangeStamp>)>,
+    /// By table and column.
+    sightings: BTreeMap<u32, Vec<Sighting>>,
     /// The nullable columns with a default, if they are sought.
     defaulted_columns: Option<BTreeSet<usize>>,
     /// One of them was null, so the converter does not replace nulls.
@@ -62,8 +65,11 @@ impl TreeDecoder<'_> {
 
     /// Returns the columns whose nulls Kafka Connect may have replaced with their default.
     pub(crate) fn list_defaulted_columns(&self) -> Vec<&str> {
-        let columns =
-            self.changes.defaulted_columns.iter().filter(|_| !self.changes.has_null_despite_default);
+        if self.changes.has_null_despite_default {
+            return Vec::new();
+        }
+
+        let columns = self.changes.defaulted_columns.iter();
         columns.flatten().map(|index| self.source.columns[*index].name.as_str()).collect()
     }
 
@@ -79,16 +85,20 @@ impl TreeDecoder<'_> {
 
     pub(crate) fn collect_findings(&self) -> ChangeFindings {
         let mut findings = self.changes.findings.clone();
-        for (column, (present, absent)) in self.source.columns.iter().zip(&self.changes.sightings) {
-            findings.first_present.extend(present.map(|stamp| (column.name.clone(), stamp)));
-            findings.last_absent.extend(absent.map(|stamp| (column.name.clone(), stamp)));
+        for (table, sightings) in &self.changes.sightings {
+            let table = findings.tables.entry(table.to_string()).or_default();
+            for (column, (present, absent)) in self.source.columns.iter().zip(sightings) {
+                table.first_present.extend(present.map(|stamp| (column.name.clone(), stamp)));
+                table.last_absent.extend(absent.map(|stamp| (column.name.clone(), stamp)));
+            }
         }
         findings
     }
 
     /// Stops a mirror whose key is not that of the message.
     pub(super) fn check_key(&self, key: &Datum<'_>) -> Result<(), ReadError> {
-        let (Some(mirror), Some(fields)) = (&self.changes.key, key.members()) else { return Ok(()) };
+        let Some(mirror) = &self.changes.key else { return Ok(()) };
+        let Some(fields) = key.members() else { return Ok(()) };
 
         let is_missing =
             |index: &&usize| self.topic.taken[**index] == Taken::Value && self.find(**index, key).is_err();
@@ -120,12 +130,14 @@ impl TreeDecoder<'_> {
         change: &Tree<'_>,
         message: &Message,
     ) -> Result<(), ReadError> {
-        let (Some(stamp), Some(row)) = (self.changes.stamp, change.root.get("after")) else { return Ok(()) };
+        let Some(stamp) = self.changes.stamp else { return Ok(()) };
+        let Some(row) = change.root.get("after") else { return Ok(()) };
         for (index, value) in values.iter().enumerate() {
             if self.topic.taken[index] == Taken::Value
                 && self.topic.decoding.fields[index].identity.type_of.is_none()
             {
-                let is_absent = value.is_null() && self.lacks_field(index, row);
+                let fallback = self.topic.decoding.fields[index].default.as_ref().unwrap_or(&Value::Null);
+                let is_absent = value == fallback && self.lacks_field(index, row);
                 self.record_sighting(index, is_absent, stamp, change.has_types)?;
             }
         }
@@ -166,7 +178,8 @@ impl TreeDecoder<'_> {
         change: &Tree<'_>,
     ) -> Result<Option<Row>, ReadError> {
         let before = change.root.get("before").filter(|before| before.members().is_some());
-        let (Some(mirror), Some(before)) = (&self.changes.key, before) else { return Ok(None) };
+        let Some(before) = before else { return Ok(None) };
+        let Some(mirror) = &self.changes.key else { return Ok(None) };
 
         let mut old = Vec::with_capacity(values.len());
         for (index, part) in self.topic.taken.iter().enumerate() {
@@ -196,13 +209,14 @@ impl TreeDecoder<'_> {
         let name = &self.source.columns[index].name;
         let decoding = &self.topic.decoding;
         let allows_drops = decoding.debezium.as_ref().is_some_and(|debezium| debezium.allows_dropped_columns);
-        if allows_drops || decoding.fields[index].default.is_some() {
+        if allows_drops {
             return Ok(());
         }
 
         if is_absent
             && (has_types || self.changes.key.is_some())
             && !self.source.optional_columns.contains(name)
+            && decoding.fields[index].default.is_none()
         {
             return Err(ReadError::Fatal(format!(
                 "the change has no field `{name}`; if the source has renamed the column, add the other name to its \
@@ -210,8 +224,14 @@ impl TreeDecoder<'_> {
             )));
         }
 
-        self.changes.sightings.resize(self.source.columns.len(), (None, None));
-        let (present, absent) = &mut self.changes.sightings[index];
+        let tables = &mut self.changes.sightings;
+        if tables.len() == MAX_TABLES && !tables.contains_key(&stamp.table) {
+            return Ok(());
+        }
+
+        let columns =
+            tables.entry(stamp.table).or_insert_with(|| vec![(None, None); self.source.columns.len()]);
+        let (present, absent) = &mut columns[index];
         if !is_absent {
             present.get_or_insert(stamp);
         } else if absent.is_none_or(|last| is_after(&stamp, &last)) {

@@ -108,4 +108,11 @@ fn a_mirror_that_would_keep_stale_rows_is_refused() {
         assert_eq!(job.change_stream_warnings(), [""; 0], "{sql}");
         assert_eq!(job.list_deletion_keys(), [0], "{sql}");
     }
+
+    for (condition, fixed) in
+        [("id > 0 AND shop = 1", &[3][..]), ("shop > 1", &[]), ("shop = 1 OR shop = 2", &[])]
+    {
+        let job = parse(&format!("SELECT * FROM source WHERE {condition}")).unwrap();
+        assert_eq!(job.trace_mirror_key().unwrap().filtered, fixed, "{condition}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Exchange of unique values: applies rows that block each other in every order, as two that swap their values.
 //!
 //! One statement deletes these rows and inserts them again, with the values that they had in columns which the job does
-//! not write. That equals an update, unless a trigger, a rule or a foreign key acts on the deletion.
+//! not write. That equals an update, unless a trigger, a rule or a foreign key acts on the rows.
 
 use std::collections::BTreeSet;
 
@@ -41,14 +41,14 @@ pub(super) fn exchange_values(statements: &Statements, retries: &str, unchanged:
     let names = quoted_list(stored.iter().map(String::as_str));
     let values = stored.iter().map(select).collect::<Vec<_>>().join(", ");
 
-    // Bit 8 of `tgtype` is DELETE.
+    // In `tgtype`, 28 is INSERT, DELETE and UPDATE.
     format!(
         "IF EXISTS (SELECT FROM pg_temp.{LINES_TABLE} WHERE code IN ('23505', '23P01'))
             AND has_table_privilege({table_id}, 'DELETE')
             AND NOT (SELECT relhasrules FROM pg_class WHERE oid = {table_id})
-            AND NOT EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 8 <> 0
-                AND (tgrelid = {table_id}
-                    OR tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = {table_id})))
+            AND NOT EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 28 <> 0
+                AND tgrelid IN (WITH RECURSIVE parts (part) AS (SELECT {table_id}::oid
+                    UNION SELECT inhrelid FROM pg_inherits JOIN parts ON inhparent = part) TABLE parts))
             AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = {table_id} AND confdeltype <> 'a')
         THEN BEGIN
             WITH latest AS (SELECT DISTINCT ON ({key}) * FROM (SELECT number AS tepui_row, (fields).*

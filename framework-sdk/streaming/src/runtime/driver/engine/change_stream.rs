@@ -21,6 +21,7 @@ use crate::storage::register::RegisterExtension;
 const CHANGED: ProblemKind = ProblemKind("mirror_changed");
 const DOUBTFUL_NULL: ProblemKind = ProblemKind("change_lacks_value");
 const KEYLESS: ProblemKind = ProblemKind("mirror_without_key");
+const MISSING_COLUMN: ProblemKind = ProblemKind("mirror_missing_column");
 const SKIPPED_CHANGE: ProblemKind = ProblemKind("mirror_skipped_change");
 const UNORDERED: ProblemKind = ProblemKind("mirror_unordered");
 const WAITING: ProblemKind = ProblemKind("mirror_waiting");
@@ -38,13 +39,25 @@ impl<S, X, P> Engine<S, X, P> {
         let job = &self.setup.job;
         let Input::Kafka(topic) = &job.source.input else { return Ok(()) };
 
-        let mut findings = ChangeFindings::from_stored(&extension.change_fields);
-        findings.first_present.retain(|name, _| job.source.columns.iter().any(|column| column.name == *name));
+        let mut findings = ChangeFindings::from_stored(&extension.change_fields, &job.source.columns);
         for result in results {
             findings.merge(&result.changes);
         }
         if let Some(message) = findings.describe_dropped_column(&topic.topic) {
             return Err(SlotFailure::fatal(message).into());
+        }
+
+        if job.is_mirror() && results.iter().any(|result| result.changes.has_sightings()) {
+            // A backlog may begin before the column was added.
+            let is_caught_up = self.register.planned_position().values().all(|partition| partition.done);
+            let unseen = if is_caught_up { findings.find_unseen_column() } else { None };
+            let message =
+                unseen.map(|name| format!("no change has had `{name}`, so null or its default is written"));
+            self.stalls.problems().set(
+                MISSING_COLUMN,
+                message.as_deref(),
+                "add its name in the source to `aliases` and have Debezium snapshot the table, or remove the column",
+            );
         }
 
         self.report_doubtful_nulls(&findings.doubtful_nulls);

@@ -54,7 +54,10 @@ impl MirrorLoader {
     /// Returns `None` if the job's rows never have stamps.
     pub(crate) fn new(job: &Job, target: &PostgresTable) -> Option<Self> {
         let Input::Kafka(topic) = &job.source.input else { return None };
-        let debezium = topic.decoding.debezium.as_ref().filter(|_| job.upserts_changes())?;
+        let debezium = topic.decoding.debezium.as_ref()?;
+        if !job.upserts_changes() {
+            return None;
+        }
 
         let columns: Vec<String> = job.output_columns().into_iter().map(|column| column.name).collect();
         let find = |name: &String| columns.iter().position(|column| column == name);
@@ -161,7 +164,8 @@ impl MirrorLoader {
         register: &Register,
         rejections: &mut [Rejection],
     ) -> Result<(), PublishError> {
-        let (Some(first), Some(last)) = (rejections.first(), rejections.last()) else { return Ok(()) };
+        let Some(first) = rejections.first() else { return Ok(()) };
+        let Some(last) = rejections.last() else { return Ok(()) };
         let store = MirrorStore::new(register, self.layout.key.len());
         let changes = store.read_rejected(session, first.row, last.row).await?;
         for rejection in rejections {
@@ -343,9 +347,10 @@ async fn copy_changes(
 }
 
 async fn copy_keys(session: &Session, batch: &OrderedBatch) -> Result<(), BatchError> {
-    let changed: BTreeSet<&String> = batch.changes.iter().map(|change| &change.key).collect();
+    let last_changes: BTreeMap<&String, &Change> =
+        batch.changes.iter().map(|change| (&change.key, change)).collect();
     let mut copy = session.start_copy(&format!("COPY {NEW_KEYS} FROM STDIN")).await?;
-    for key in changed {
+    for (key, change) in last_changes {
         let Some(state) = batch.keys.get(key) else { continue };
         let line = format!(
             "\\\\x{}\t\\\\x{}\t{}\t{}\t\\\\x{}\t{}\n",
@@ -354,7 +359,7 @@ async fn copy_keys(session: &Session, batch: &OrderedBatch) -> Result<(), BatchE
             state.stamp.partition,
             state.stamp.offset,
             encode(state),
-            matches!(state.stamp.kind, ChangeKind::Delete | ChangeKind::Tombstone)
+            batch.layout.is_deletion(&change.line)
         );
         copy.write(line.as_bytes()).await?;
     }

@@ -218,10 +218,12 @@ impl OrderedBatch {
         let mut fields = self.layout.restore_row(&partial.row);
         let mut is_changed = false;
         for (index, (name, field)) in self.layout.name_fields(&older.line).enumerate() {
-            let Some(source) = partial.sources.get_mut(name).filter(|_| field != UNCHANGED_VALUE) else {
+            let Some(source) = partial.sources.get_mut(name) else {
                 continue;
             };
-            if source.map_or(Ok(true), |source| self.order.is_newer(&stamp, &source))? {
+            if field != UNCHANGED_VALUE
+                && source.map_or(Ok(true), |source| self.order.is_newer(&stamp, &source))?
+            {
                 *source = Some(stamp);
                 fields[index] = field;
                 is_changed = true;

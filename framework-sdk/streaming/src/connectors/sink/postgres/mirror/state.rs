@@ -130,10 +130,12 @@ impl Layout {
         self.name_fields(line).map(|(name, field)| (name.clone(), field.to_owned())).collect()
     }
 
-    /// Returns the fields of a stored row. A renamed column is found by its place, and a new one is null.
+    /// Returns the fields of a stored row. A column with a new name is null, like in the table's other rows, unless it
+    /// is a key or marks deletions: those are found by their place.
     pub(super) fn restore_row<'r>(&self, row: &'r StoredRow) -> Vec<&'r str> {
         let find = |(index, column): (usize, &String)| {
-            let renamed = || row.get(index).filter(|(name, _)| !self.columns.contains(name));
+            let is_essential = self.key.contains(&index) || self.deletion == Some(index);
+            let renamed = || row.get(index).filter(|(name, _)| is_essential && !self.columns.contains(name));
             let found = row.iter().find(|(name, _)| name == column).or_else(renamed);
             found.map_or("\\N", |(_, field)| field.as_str())
         };

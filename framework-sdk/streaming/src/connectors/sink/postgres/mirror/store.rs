@@ -51,7 +51,7 @@ pub(super) struct StoredKey {
 }
 
 impl MirrorStore {
-    /// A key of other columns names other rows, so it has its own state.
+    /// A key with more or fewer columns has its own state. Their names do not count, because they can be renamed.
     pub(super) fn new(register: &Register, key_columns: usize) -> Self {
         let name = format!("{} {} {key_columns}", register.job, register.run());
         let hash = digest(&SHA256, name.as_bytes());

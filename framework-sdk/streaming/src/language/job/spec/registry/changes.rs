@@ -3,8 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::language::job::dataflow::ProjectedValue;
+use crate::language::job::expr::Operator as Comparison;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Input, Job, JobError, MessageFormat, Missing, Operator, SinkTarget, Taken, Term};
+use crate::language::job::{
+    Expr, Input, Job, JobError, MessageFormat, Missing, Operator, SinkTarget, Taken, Term,
+};
 use crate::language::value::Type;
 
 /// Stands for a value that an update has left unchanged, on its way to a mirror in PostgreSQL. It is valid as text and
@@ -48,7 +51,7 @@ pub(crate) enum OnTruncate {
 pub(crate) struct MirrorKey {
     /// Those from which `sink.key` is computed.
     pub(crate) columns: Vec<usize>,
-    /// Those by which the job selects changes, such as those of one tenant.
+    /// Those that a filter limits to one value, such as a tenant.
     pub(crate) filtered: Vec<usize>,
 }
 
@@ -98,6 +101,8 @@ struct Lineage {
     drops: Vec<(&'static str, BTreeSet<usize>)>,
     /// Those that a `map`, a cast or a join computes with.
     computed: BTreeSet<usize>,
+    /// Those that a filter limits to one value.
+    fixed: BTreeSet<usize>,
 }
 
 impl Job {
@@ -177,7 +182,7 @@ impl Job {
         }
 
         let lineage = self.trace_changes()?;
-        let filtered = lineage.drops.into_iter().flat_map(|(_, inputs)| inputs).collect();
+        let filtered = Vec::from_iter(lineage.fixed);
         Some(MirrorKey { columns: Vec::from_iter(lineage.key), filtered })
     }
 
@@ -231,6 +236,9 @@ impl Job {
             let outputs: Vec<(String, BTreeSet<usize>)> = match operator {
                 Operator::Call(_) => return None,
                 Operator::Filter(expr) => {
+                    for input in list_fixed_inputs(expr) {
+                        lineage.fixed.extend(trace(&columns[input].name).difference(&lineage.computed));
+                    }
                     lineage.drops.push(("filter", trace_term(&Term::Predicate(Box::new(expr.clone())))));
                     Vec::new()
                 }
@@ -353,5 +361,14 @@ impl Job {
             }
         }
         !names.is_empty()
+    }
+}
+
+/// Returns the columns that must equal a literal for `predicate` to be true.
+fn list_fixed_inputs(predicate: &Expr) -> Vec<usize> {
+    match predicate {
+        Expr::And(all) => all.iter().flat_map(list_fixed_inputs).collect(),
+        Expr::Compare { column, operator: Comparison::Equal, .. } => vec![*column],
+        _ => Vec::new(),
     }
 }

@@ -119,6 +119,10 @@ async fn what_cannot_be_applied_stops_a_mirror_until_its_remedy_is_set() {
         || vec![update(0, 1, 1, "a"), send(1, 2, &create_event("c", 2, &json!({ "id": 2, "w": "b" })))];
     let truncated =
         || vec![update(0, 1, 1, "a"), send(1, 0, &create_event("t", 2, &Value::Null)), update(0, 3, 2, "b")];
+    let routed = [(1, "east", "v"), (2, "west", "v"), (3, "west", "w")].map(|(id, table, field)| {
+        let after = json!({ "id": id, field: id.to_string() });
+        send(0, id, &json!({ "op": "c", "after": after, "source": { "table": table } }))
+    });
     let set = |key, value: &str| (key, toml::Value::from(value));
     let required = "type = 'text'";
 
@@ -132,6 +136,15 @@ async fn what_cannot_be_applied_stops_a_mirror_until_its_remedy_is_set() {
             "1,b 9,z",
         ),
         ("renamed", required, renamed(), "has no field `v`", declare("aliases = ['w']"), "1,a 2,b 9,z"),
+        ("defaulted", "default = 'x'", renamed(), "lacks `v`", declare("aliases = ['w']"), "1,a 2,b 9,z"),
+        (
+            "routed",
+            "optional = true",
+            Vec::from(routed),
+            "offset 2: the change lacks `v`",
+            declare("aliases = ['w']"),
+            "1,1 2,2 3,3 9,z",
+        ),
         (
             "dropped",
             "optional = true",
@@ -219,6 +232,11 @@ async fn what_may_make_a_mirror_differ_is_a_problem() {
         mirror.run(&[declare("type = 'json'")]).await.unwrap();
         assert_eq!(mirror.read_problems().await.contains("may erase `v`"), is_reported, "{name}");
     }
+
+    let mirror = Mirror::start(&server, "unseen", "v text").await;
+    mirror.fixture.produce([send(0, 1, &create_event("u", 1, &json!({ "id": 1, "w": "a" })))]).await;
+    mirror.run(&[declare("optional = true")]).await.unwrap();
+    assert_has(&mirror.read_problems().await, "mirror_missing_column");
 
     let mirror = Mirror::start(&server, "changed", "v text").await;
     mirror.fixture.produce([update(0, 1, 1, "a")]).await;
