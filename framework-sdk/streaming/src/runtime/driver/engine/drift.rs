@@ -35,7 +35,7 @@ pub(super) async fn collect(
     Ok(())
 }
 
-fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
+pub(super) fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
     let Some(drift) = &source.drift else { return true };
     let kind = source.columns.iter().find(|column| column.name == finding.column).map(|column| column.kind);
     match finding.kind {

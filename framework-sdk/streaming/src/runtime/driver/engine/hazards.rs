@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::drift::is_resolved;
 use super::{Engine, blocking};
 use crate::language::job::{Job, SinkFormat, SinkTarget};
 use crate::language::value::Column;
@@ -52,7 +53,9 @@ impl<S, X, P> Engine<S, X, P> {
         let problems = self.stalls.problems();
         let name = &self.setup.job.name;
 
-        let drift = next.drift.first().map(|finding| {
+        // An idle job keeps its findings until the next batch.
+        let unresolved = next.drift.iter().find(|finding| !is_resolved(&self.setup.job.source, finding));
+        let drift = unresolved.map(|finding| {
             format!("the output drops or changes values of the input, such as those of `{}`", finding.column)
         });
         problems.set(INPUT_DRIFT, drift.as_deref(), "change `source.columns` as the job's notes say");
