@@ -12,6 +12,7 @@ use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 use tokio::task::{JoinError, spawn_blocking};
 
+use super::detect::clones::CloneWatcher;
 use super::detect::offers::OfferWatcher;
 use super::detect::tasks::TaskWatcher;
 use super::detect::{self, Inputs};
@@ -75,6 +76,7 @@ struct Analyzer {
     status: Status,
     jobs: JobLists,
     tasks: TaskWatcher,
+    clones: CloneWatcher,
     offers: OfferWatcher,
     limits: LimitWatcher,
     tracker: ProblemTracker,
@@ -92,6 +94,7 @@ impl Analyzer {
             status: app.replica.status(),
             jobs: JobLists::new(),
             tasks: TaskWatcher::default(),
+            clones: CloneWatcher::default(),
             offers: OfferWatcher::default(),
             limits: LimitWatcher::default(),
             tracker: ProblemTracker::default(),
@@ -131,6 +134,7 @@ impl Analyzer {
         found.extend(detect::find_problems(inputs));
         found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
+        found.extend(self.clones.find_problems(&self.view.registry, registry, now_ms));
         found.extend(self.offers.find_problems(inputs));
         found.extend(self.limits.find_problems(app, inputs));
 

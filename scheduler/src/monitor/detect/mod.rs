@@ -1,6 +1,7 @@
 //! Problem detection: pure functions from one state of the cluster to what is wrong in it.
 
 mod agents;
+pub(super) mod clones;
 pub(super) mod dns;
 mod needs;
 pub(super) mod offers;
