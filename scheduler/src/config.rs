@@ -543,6 +543,12 @@ pub(crate) struct ProcessInfo {
     pub(crate) flags: Vec<(String, String)>,
 }
 
+impl ProcessInfo {
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -43,6 +43,7 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
         }
         () = masters::watch_leader(&app) => {}
         () = master_setup::poll_reports(&app) => {}
+        () = backups::watch_location(&app, &work_dir) => {}
         () = jobs::poll_drivers(&app) => {}
         () = limits::poll_certificates(&app) => {}
     }

@@ -1,12 +1,18 @@
 //! Problems of scheduled backups.
 
-use std::time::Instant;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use tepui_std_ext::text::format_count;
 
 use super::object::{Subject, quote};
 use super::problem::{self, Cause, Problem};
 use crate::backup::ScheduleStatus;
+use crate::http::App;
+
+const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) fn check(status: &ScheduleStatus, now: Instant) -> Option<Problem> {
     let (kind, what, cause) = match status.find_failure(now) {
@@ -27,4 +33,43 @@ pub(super) fn check(status: &ScheduleStatus, now: Instant) -> Option<Problem> {
         }
     };
     Some(Problem { what: what.to_owned(), ..Problem::new(kind, Subject::cluster(), "", cause) })
+}
+
+/// Follows whether the backups are on this master's own file system. A mount that hangs holds up only this future.
+pub(super) async fn watch_location(app: &App, work_dir: &Path) {
+    let flag = app.info.flags.iter().find(|(name, path)| name == "backup_path" && !path.is_empty());
+    let path = match flag {
+        // A cluster on loopback is lost with its only host in any case.
+        Some((_, path)) if !app.info.is_on_loopback() => path,
+        _ => return std::future::pending().await,
+    };
+
+    loop {
+        let is_shared = is_same_file_system(Path::new(path), work_dir).await;
+        app.stats.monitor.has_local_backups.store(is_shared, Ordering::Relaxed);
+        tokio::time::sleep(LOCATION_CHECK_INTERVAL).await;
+    }
+}
+
+async fn is_same_file_system(left: &Path, right: &Path) -> bool {
+    match (tokio::fs::metadata(left).await, tokio::fs::metadata(right).await) {
+        (Ok(left), Ok(right)) => left.dev() == right.dev(),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn neither_a_mount_nor_a_bucket_is_on_the_masters_file_system() {
+        let work_dir = tempfile::tempdir().unwrap();
+        let beside = tempfile::tempdir().unwrap();
+        for (path, expected) in
+            [(beside.path(), true), (Path::new("/proc"), false), (Path::new("s3://b/p"), false)]
+        {
+            assert_eq!(is_same_file_system(path, work_dir.path()).await, expected, "{}", path.display());
+        }
+    }
 }

@@ -47,6 +47,8 @@ pub(super) struct SetupReport {
     flags: BTreeMap<String, String>,
     /// It has `--bootstrap`, and other hosts can reach it.
     would_bootstrap: bool,
+    /// Its `--backup-path` is on the file system of its `--work-dir`.
+    has_local_backups: bool,
     missing_artifacts: usize,
 }
 
@@ -59,10 +61,10 @@ impl SetupReport {
         flags.insert("acls".to_owned(), format!("{:?}", acls.to_vec()));
 
         let has_bootstrap = app.info.flags.iter().any(|(name, value)| name == "bootstrap" && value == "true");
-        let is_local = app.info.ip.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
         Self {
             flags,
-            would_bootstrap: has_bootstrap && !is_local,
+            would_bootstrap: has_bootstrap && !app.info.is_on_loopback(),
+            has_local_backups: app.stats.monitor.has_local_backups.load(Ordering::Relaxed),
             missing_artifacts: app.artifacts.missing.load(Ordering::Relaxed),
         }
     }
@@ -118,6 +120,12 @@ pub(super) fn check(own_id: u64, reports: &SetupReports) -> Vec<Problem> {
             raise(problem::MASTER_BOOTSTRAP, "still has --bootstrap", why, remedy);
         }
 
+        if report.has_local_backups {
+            let why = "its --backup-path is on the file system of its --work-dir, and would be lost with it";
+            let remedy = "Mount another host's disk there, or use an s3:// path.";
+            raise(problem::BACKUP_LOCAL, "keeps backups on its own disk", why, remedy);
+        }
+
         if report.missing_artifacts > 0 {
             let why =
                 format!("it has no intact copy of {} of the uploaded files in use", report.missing_artifacts);
@@ -169,6 +177,13 @@ mod tests {
 
         reports.insert(2, SetupReport::default());
         assert_eq!(list_kinds(&reports), ["master_bootstrap"]);
+    }
+
+    #[test]
+    fn backups_on_the_masters_own_disk_are_reported() {
+        let reports =
+            SetupReports::from([(1, SetupReport { has_local_backups: true, ..SetupReport::default() })]);
+        assert_eq!(list_kinds(&reports), ["backup_local"]);
     }
 
     #[test]

@@ -25,6 +25,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
@@ -50,6 +51,7 @@ pub(crate) struct Monitor {
     limits: ArcSwap<limits::LimitReport>,
     certificates: Mutex<limits::CertificateValidities>,
     setups: Mutex<master_setup::SetupReports>,
+    has_local_backups: AtomicBool,
     contact: Mutex<masters::LeaderContact>,
 }
 
