@@ -55,6 +55,7 @@ kinds! {
     AGENT_DUPLICATE: "agent_duplicate", Warning, 0, "two-agents-have-one-id";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
     VOLUME_UNCLAIMED: "volume_unclaimed", Warning, 0, "a-volume-is-missing-or-unclaimed";
+    VOLUME_TAKEN: "volume_taken", Warning, 0, "a-volume-is-missing-or-unclaimed";
     VOLUME_SPACE_SHORT: "volume_space_short", Warning, 0, "a-volume-lacks-space";
     VOLUME_OVER_SIZE: "volume_over_size", Warning, 0, "a-volume-lacks-space";
     DISK_WRITER_KILLED: "disk_writer_killed", Warning, 0, "a-volume-lacks-space";

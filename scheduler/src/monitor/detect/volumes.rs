@@ -1,5 +1,6 @@
 //! Problems of persistent volumes: the alerts of their agents, and volumes that are newer than a restored backup.
 
+use tepui_proto::job_driver;
 use tepui_proto::placement::{find_resource_owner, parse_volume_id};
 use tepui_proto::tepui::agent_link::VolumeAlert;
 use tepui_proto::tepui::agent_link::volume_alert::Kind;
@@ -10,8 +11,9 @@ use tepui_scheduler_core::ids::FrameworkId;
 use tepui_scheduler_core::registry::{AgentRecord, TaskRow};
 
 use super::Inputs;
-use crate::monitor::object::{ObjectRef, Right, Subject, quote, shorten};
+use crate::monitor::object::{ObjectRef, Right, Subject, find_driver, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
+use crate::view::tasks;
 
 pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -36,8 +38,14 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
         }
     }
 
-    for agent in registry.agents.values() {
+    for (agent_id, agent) in &registry.agents {
         problems.extend(agent.unclaimed_volumes.iter().filter_map(|id| describe_unclaimed(agent, id)));
+        if agent.list_job_volumes().next().is_some() {
+            for key in registry.tasks_on(agent_id) {
+                problems
+                    .extend(tasks::find(registry, &key).and_then(|row| check_foreign_task(registry, row)));
+            }
+        }
     }
     problems
 }
@@ -55,6 +63,31 @@ pub(super) fn has_lost_volume(Inputs { registry, local, .. }: Inputs<'_>, row: &
     let resources = row.decode().task.unwrap_or_default().resources;
     let own = resources.iter().filter(|resource| find_resource_owner(resource).is_some());
     own.filter_map(volume_name).any(|name| is_missing(&name.1) || !existing.contains(&name))
+}
+
+/// Reports a task of another framework that has taken what is reserved for an instance, which Mesos' rules allow.
+fn check_foreign_task(registry: &Registry, row: &TaskRow) -> Option<Problem> {
+    let driver = find_driver(registry, &row.key.framework);
+    if row.state().is_terminal() || driver.is_some_and(|driver| job_driver::is_reserved(driver.name())) {
+        return None;
+    }
+
+    let resources = row.decode().task?.resources;
+    let (job, _) = resources.iter().find_map(find_resource_owner).and_then(parse_volume_id)?;
+    // After a restore, the masters may know an instance's task, but not its job driver.
+    if row.key.task.as_str().split('.').next() == Some(job) {
+        return None;
+    }
+
+    let why = "its framework shares a role with a service, and so is offered that service's volumes and reservations";
+    let remedy = "Kill the task, and run its framework in another role.";
+    let cause = Cause::new(why, remedy, &format!("tepui describe {}", quote(row.key.task.as_str())));
+    Some(Problem::new(
+        problem::VOLUME_TAKEN,
+        Subject::task(registry, row),
+        "holds the place of an instance",
+        cause,
+    ))
 }
 
 fn describe_missing(registry: &Registry, agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
@@ -175,11 +208,11 @@ mod tests {
 
     use tepui_proto::placement::OWNER_LABEL;
     use tepui_proto::v1;
+    use tepui_scheduler_core::registry::TaskRecord;
 
     use super::*;
 
-    #[test]
-    fn after_a_restore_a_missing_volume_points_to_the_other_one_of_its_instance() {
+    fn build_volume() -> v1::Resource {
         let labels = vec![v1::Label { key: Some(OWNER_LABEL.into()), value: Some("db.0.9".into()) }];
         let reservation = v1::resource::ReservationInfo {
             role: Some("web".into()),
@@ -188,7 +221,30 @@ mod tests {
         };
         let mut volume = v1::Resource { reservations: vec![reservation], ..Default::default() };
         volume.disk.get_or_insert_default().persistence.get_or_insert_default().id = Some("db.0.9.0".into());
+        volume
+    }
 
+    #[test]
+    fn only_another_frameworks_task_on_an_instances_volume_is_reported() {
+        for (id, resource, is_reported) in [
+            ("web", build_volume(), true),
+            ("db.1.0.1", build_volume(), false),
+            ("web", v1::Resource::default(), false),
+        ] {
+            let task = Some(v1::Task {
+                task_id: Some(v1::TaskId { value: Some(id.into()) }),
+                state: Some(v1::TaskState::TaskRunning as i32),
+                resources: vec![resource],
+                ..Default::default()
+            });
+            let row: TaskRow = TaskRecord { task, ..Default::default() }.into();
+            assert_eq!(check_foreign_task(&Registry::default(), &row).is_some(), is_reported, "{id}");
+        }
+    }
+
+    #[test]
+    fn after_a_restore_a_missing_volume_points_to_the_other_one_of_its_instance() {
+        let volume = build_volume();
         let mut registry = Registry::default();
         let agent = AgentRecord { converted: vec![volume], resources_version: 1, ..Default::default() };
         registry.agents.insert("a".into(), Arc::new(agent));
