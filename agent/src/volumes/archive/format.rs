@@ -141,6 +141,18 @@ pub(super) fn is_portable_xattr(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
 }
 
+/// Refuses an extended attribute that is not copied, although the file needs it. XFS repeats ACLs as `trusted.SGI_*`.
+pub(super) fn refuse_lost_xattr(name: &[u8]) -> io::Result<()> {
+    let is_trusted = name.starts_with(b"trusted.") && !name.starts_with(b"trusted.SGI_");
+    if is_trusted || name == b"security.capability" {
+        let name = name.escape_ascii();
+        return Err(invalid(&format!(
+            "its attribute {name} cannot be copied; save it, and remove it with `setfattr -x`"
+        )));
+    }
+    Ok(())
+}
+
 pub(super) fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }

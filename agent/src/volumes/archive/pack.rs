@@ -19,6 +19,7 @@ use tar::{Builder, EntryType, Header};
 use super::format::{
     BUFFER_BYTES, CHECKSUM_NAME, ERROR_NAME, FORMAT, MANIFEST_NAME, MAX_DEPTH, MAX_XATTR_BYTES, Manifest,
     OwnerCheck, XATTR_PREFIX, foreign_owner, format_checksum, invalid, is_portable_xattr, locate,
+    refuse_lost_xattr,
 };
 
 const BLOCK_BYTES: usize = 512;
@@ -229,6 +230,8 @@ impl Packer<'_> {
             Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
             listed => self.scratch[..listed?].to_vec(),
         };
+
+        names.split(|byte| *byte == 0).try_for_each(refuse_lost_xattr)?;
 
         let mut records = Vec::new();
         let mut total_bytes = 0;

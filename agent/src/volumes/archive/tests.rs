@@ -193,3 +193,16 @@ fn an_export_of_format_1_is_imported() {
     assert_eq!((rows.mode(), rows.nlink()), (0o100_640, 2));
     assert_eq!(fs::read(copy.path().join("sparse")).unwrap()[SIZE_BYTES as usize..], *b"end");
 }
+
+#[test]
+fn an_attribute_that_a_copy_would_lose_is_refused_unless_it_belongs_to_the_host() {
+    for (name, is_refused) in [
+        ("trusted.overlay.opaque", true),
+        ("security.capability", true),
+        ("security.selinux", false),
+        ("trusted.SGI_ACL_FILE", false),
+        ("user.note", false),
+    ] {
+        assert_eq!(super::format::refuse_lost_xattr(name.as_bytes()).is_err(), is_refused, "{name}");
+    }
+}
