@@ -66,6 +66,7 @@ pub(crate) struct RecordDecoder<'a> {
     special_lengths: [u32; 256],
     /// The file's total rows; searched when a record has the label of one.
     total_rows: OnceCell<totals::TotalRows>,
+    rejects_totals: bool,
     json: Option<JsonDecoder>,
     members: Option<MemberCheck<'a>>,
     groups: Option<CaptureLocations>,
@@ -100,6 +101,7 @@ impl<'a> RecordDecoder<'a> {
             is_legacy: false,
             special_lengths,
             total_rows: OnceCell::new(),
+            rejects_totals: true,
             json: is_json.then(|| {
                 JsonDecoder::new(source.columns.iter().map(|column| &*column.name))
                     .with_aliases(&source.members.aliases)
@@ -123,7 +125,7 @@ impl<'a> RecordDecoder<'a> {
 
     /// Sets whether a total row is a bad record in a job that does not set `total_rows`.
     pub(crate) fn with_total_check(self, is_checked: bool) -> Self {
-        if is_checked { self } else { Self { total_rows: OnceCell::from(totals::TotalRows::new()), ..self } }
+        Self { rejects_totals: is_checked, ..self }
     }
 
     /// Takes back the values of a row, in any state, so that the next CSV or JSON record needs no allocation.
@@ -252,27 +254,34 @@ impl<'a> RecordDecoder<'a> {
             return Some(header);
         }
 
-        if !totals::is_label(self.fields[0].slice(record)) {
-            return None;
-        }
-        if let Some(skips) = dialect.skip_total_rows {
-            return skips.then_some(Decoded::Ignored);
-        }
-        if offset >= totals::MAX_REPORT_BYTES {
+        self.classify_total(self.fields[0].slice(record), offset)
+    }
+
+    fn classify_total(&self, label: &[u8], offset: u64) -> Option<Decoded> {
+        let skips = self.layout.dialect.skip_total_rows;
+        if !totals::is_label(label) || skips == Some(false) {
             return None;
         }
 
-        if self.total_rows.get().is_none() {
+        // A total is skipped by its label alone, and a subtotal only if it is a sum.
+        let skips = skips == Some(true);
+        let is_subtotal = totals::is_subtotal_label(label);
+        let needs_sums = self.rejects_totals || (skips && is_subtotal);
+        if needs_sums && offset < totals::MAX_REPORT_BYTES && self.total_rows.get().is_none() {
             match totals::find_total_rows(self.source, self.name, self.layout) {
                 Ok(found) => self.total_rows.get_or_init(|| found),
                 Err(error) => return Some(Decoded::Unreadable(Box::new(error))),
             };
         }
-        let error = match self.total_rows.get()?.get(&offset)? {
-            totals::TotalKind::Records => FormatError::TotalRow,
-            totals::TotalKind::UnknownSubtotals => FormatError::Subtotals,
-        };
-        Some(Decoded::Bad(error.into()))
+
+        match self.total_rows.get().and_then(|rows| rows.get(&offset)) {
+            Some(totals::TotalKind::UnknownSubtotals) if self.rejects_totals => {
+                Some(Decoded::Bad(FormatError::Subtotals.into()))
+            }
+            Some(_) if skips => Some(Decoded::Ignored),
+            Some(_) => Some(Decoded::Bad(FormatError::TotalRow.into())),
+            None => (skips && !is_subtotal).then_some(Decoded::Ignored),
+        }
     }
 
     fn classify_header(&self, record: &[u8]) -> Option<Decoded> {

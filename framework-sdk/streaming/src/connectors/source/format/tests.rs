@@ -221,6 +221,11 @@ fn subtotals_are_not_taken_for_records() {
 
     let excel = "shop,amount\na,1\na,2\na Total,3\nb,4\nb Total,4\nGrand Total,7\n";
     assert_mentions(&read("a.csv", "", excel), &["include subtotals"]);
+
+    let skipping = |content: &str| read("a.csv", "total_rows = 'skip'", content);
+    assert_mentions(&skipping(excel), &["include subtotals"]);
+    assert_eq!(skipping("shop,amount\na,1\nSubtotal,1\n"), "a|1");
+    assert_eq!(skipping("shop,amount\na,1\nSubtotal,9\n"), "a|1 / Subtotal|9");
 }
 
 #[test]

@@ -23,6 +23,10 @@ pub(super) fn is_label(field: &[u8]) -> bool {
     LABELS.iter().any(|label| field.trim_ascii().eq_ignore_ascii_case(label.as_bytes()))
 }
 
+pub(super) fn is_subtotal_label(label: &[u8]) -> bool {
+    label.trim_ascii().get(..3).is_some_and(|start| start.eq_ignore_ascii_case(b"sub"))
+}
+
 /// What a labeled row sums.
 #[derive(Clone, Copy)]
 pub(super) enum TotalKind {
@@ -44,8 +48,9 @@ struct ColumnSums {
 }
 
 impl ColumnSums {
-    fn classify(&self, number: f64, has_other_labels: bool) -> Option<TotalKind> {
-        let equals = |sum: f64| self.count > 1 && (number - sum).abs() < number.abs() * RELATIVE_TOLERANCE;
+    fn classify(&self, number: f64, min_count: u64, has_other_labels: bool) -> Option<TotalKind> {
+        let equals =
+            |sum: f64| self.count >= min_count && (number - sum).abs() < number.abs() * RELATIVE_TOLERANCE;
         if equals(self.all) || equals(self.since_total) {
             Some(TotalKind::Records)
         } else if has_other_labels && equals(self.all / 2.0) {
@@ -56,7 +61,7 @@ impl ColumnSums {
     }
 }
 
-/// Returns the labeled rows that hold a sum of the numbers above them, of which there must be two.
+/// Returns the labeled rows that hold a sum of the numbers above them. A total needs two of them.
 pub(super) fn find_total_rows(
     source: &Source,
     name: &str,
@@ -84,7 +89,8 @@ pub(super) fn find_total_rows(
 
         let label = fields[0].slice(record);
         if is_label(label) {
-            let kind = columns.find_map(|(number, sums)| sums.classify(number, has_other_labels));
+            let min_count = if is_subtotal_label(label) { 1 } else { 2 };
+            let kind = columns.find_map(|(number, sums)| sums.classify(number, min_count, has_other_labels));
             match kind {
                 Some(kind) => {
                     totals.insert(layout.start + at as u64, kind);
