@@ -10,6 +10,8 @@ use crate::compression::Compression;
 
 /// The largest window that the compressors use. The task's memory limit applies to the extraction.
 const MAX_WINDOW_LOG: u32 = 31;
+/// Bounds the search for volumes among the files of earlier archives.
+const MAX_VOLUME_DEPTH: usize = 5;
 
 /// Archive format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,11 +109,25 @@ fn open_tar(file: File, compression: Compression) -> io::Result<tar::Archive<imp
     Ok(tar::Archive::new(compression.decode(file, MAX_WINDOW_LOG)?))
 }
 
-/// Returns the names of the volumes in a sandbox, which are links to directories outside it.
+/// Returns the relative paths of the volumes in a sandbox, which are links to directories outside it.
 fn list_volumes(sandbox: &Path) -> Vec<OsString> {
-    let entries = sandbox.read_dir().into_iter().flatten().flatten();
-    let links = entries.filter(|entry| entry.path().read_link().is_ok_and(|target| target.is_absolute()));
-    links.filter(|entry| entry.path().is_dir()).map(|entry| entry.file_name()).collect()
+    let mut volumes = Vec::new();
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        for entry in sandbox.join(&dir).read_dir().into_iter().flatten().flatten() {
+            let Ok(kind) = entry.file_type() else { continue };
+            let is_volume = kind.is_symlink()
+                && entry.path().read_link().is_ok_and(|target| target.is_absolute() && target.is_dir());
+
+            let path = dir.join(entry.file_name());
+            if is_volume {
+                volumes.push(path.into_os_string());
+            } else if kind.is_dir() && path.iter().count() < MAX_VOLUME_DEPTH {
+                dirs.push(path);
+            }
+        }
+    }
+    volumes
 }
 
 /// Returns the first of `volumes` in which a tar file has an entry.
@@ -172,24 +188,28 @@ mod tests {
         header.set_size(0);
         header.set_entry_type(tar::EntryType::Symlink);
         let mut tar = tar::Builder::new(Vec::new());
-        tar.append_link(&mut header, "data", ".").unwrap();
+        tar.append_link(&mut header, "var/data", ".").unwrap();
 
         let mut zip = zip::ZipWriter::new(io::Cursor::new(Vec::new()));
         let options =
             zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
-        zip.start_file("data/seed", options).unwrap();
+        zip.start_file("var/data/seed", options).unwrap();
 
         for (name, content) in
             [("a.tar", tar.into_inner().unwrap()), ("a.zip", zip.finish().unwrap().into_inner())]
         {
             let volume = tempfile::tempdir().unwrap();
             let sandbox = tempfile::tempdir().unwrap();
-            std::os::unix::fs::symlink(volume.path(), sandbox.path().join("data")).unwrap();
+            fs::create_dir(sandbox.path().join("var")).unwrap();
+            std::os::unix::fs::symlink(volume.path(), sandbox.path().join("var/data")).unwrap();
             let path = sandbox.path().join(name);
             fs::write(&path, content).unwrap();
 
             let error = unpack(&path, &ArchiveFormat::from_name(name).unwrap(), sandbox.path()).unwrap_err();
-            assert!(error.to_string().starts_with("its entry `data` collides with the volume"), "{error}");
+            assert!(
+                error.to_string().starts_with("its entry `var/data` collides with the volume"),
+                "{error}"
+            );
             assert!(!volume.path().join("seed").exists());
         }
     }

@@ -1,7 +1,7 @@
 //! Overlaps between a submitted stream and others: a port that both listen on, or rows that both write.
 
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::DriverState;
+use tepui_sdk::tepui::operator::{Driver, DriverState};
 
 use super::job_of;
 use crate::language::job::{Input, Job, Receiver, SinkTarget};
@@ -13,7 +13,7 @@ pub(super) async fn describe_shared_port(client: &Client, job: &Job) -> Option<S
     let Input::Received(own) = &job.source.input else { return None };
 
     let drivers = client.get_drivers(None).await.ok()?;
-    let running = drivers.iter().filter(|driver| driver.state() == DriverState::DriverRunning);
+    let running = drivers.iter().filter(|driver| is_active(driver));
     let other = running.filter_map(|driver| job_of(driver.spec.as_ref()?).ok()?).find(|other| {
         other.name != job.name
             && matches!(&other.source.input, Input::Received(theirs) if can_swap(own, theirs))
@@ -24,6 +24,13 @@ pub(super) async fn describe_shared_port(client: &Client, job: &Job) -> Option<S
         other.name,
         own.listen.port()
     ))
+}
+
+fn is_active(driver: &Driver) -> bool {
+    !matches!(
+        driver.state(),
+        DriverState::DriverFinished | DriverState::DriverFailed | DriverState::DriverKilled
+    )
 }
 
 /// Returns whether one receiver can take the address of the other.
@@ -48,7 +55,7 @@ pub(super) async fn describe_repeated_output(
     let stored = client.state_get(name, REGISTER_KEY).await.ok()?;
     let later_rows = RegisterSummary::parse(stored.value())?.totals.output_rows.saturating_sub(saved_rows);
     let drivers = client.get_drivers(Some(name.as_str())).await.unwrap_or_default();
-    let is_running = drivers.iter().any(|driver| driver.state() == DriverState::DriverRunning);
+    let is_running = drivers.iter().any(is_active);
 
     (later_rows > 0 || is_running).then(|| {
         format!(

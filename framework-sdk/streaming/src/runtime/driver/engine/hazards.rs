@@ -1,7 +1,6 @@
 //! Hazards: changes and values that the job accepts, but after which readers of its output may get a wrong result.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::drift::is_resolved;
 use super::{Engine, blocking};
@@ -10,7 +9,7 @@ use crate::language::value::Column;
 use crate::runtime::driver::EngineError;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{Register, RegisterExtension};
-use crate::storage::{StorageLocation, shared_dirs};
+use crate::storage::shared_dirs;
 
 const MIXED_OUTPUT: ProblemKind = ProblemKind("mixed_output");
 const EMPTY_PARTITION_VALUES: ProblemKind = ProblemKind("empty_partition_values");
@@ -111,24 +110,39 @@ fn has_output(register: &Register, extension: &RegisterExtension) -> bool {
 /// Returns a column that a reader would cast to its old type, or take from another column's position.
 fn find_misread_column<'a>(old: &'a [Column], new: &[Column], is_positional: bool) -> Option<&'a str> {
     old.iter().enumerate().find_map(|(old_index, column)| {
-        let index = new.iter().position(|other| other.name == column.name)?;
-        let is_misread = new[index].kind != column.kind || (is_positional && index != old_index);
+        let is_misread = match new.iter().position(|other| other.name == column.name) {
+            Some(index) => new[index].kind != column.kind || (is_positional && index != old_index),
+            None => is_positional && old_index < new.len(),
+        };
         is_misread.then_some(column.name.as_str())
     })
 }
 
-fn report_left_files(job: &Job, key: &str, old: &Path, new: &Path, problems: &ProblemTracker) {
-    // An old directory that is gone has been moved. The source and the sink report a missing new one.
-    let list = |dir: &Path| BTreeSet::from_iter(StorageLocation::local(dir).list().unwrap_or_default());
-    let moved = list(new);
-    let is_left = |name: &String| {
-        !name.starts_with(['.', '_']) && !moved.contains(name) && !new.starts_with(old.join(name))
-    };
+/// Returns a file below `old` that is not at the same place below `new`. A directory that is gone has been moved.
+fn find_left_file(old: &Path, new: &Path) -> Option<PathBuf> {
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        for entry in old.join(&dir).read_dir().into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            if name.to_string_lossy().starts_with(['.', '_']) || entry.path() == new {
+                continue;
+            }
 
-    if let Some(name) = list(old).into_iter().find(is_left) {
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                dirs.push(dir.join(name));
+            } else if !new.join(&dir).join(name).exists() {
+                return Some(entry.path());
+            }
+        }
+    }
+    None
+}
+
+fn report_left_files(job: &Job, key: &str, old: &Path, new: &Path, problems: &ProblemTracker) {
+    if let Some(path) = find_left_file(old, new) {
         let message = format!(
             "`{key}` has changed, but the new directory lacks files of the old one, such as {}",
-            old.join(name).display()
+            path.display()
         );
         let remedy = "move the files that belong in the result to the new directory";
         problems.raise_until_dismissed(FILES_LEFT_BEHIND, &job.name, &message, remedy);

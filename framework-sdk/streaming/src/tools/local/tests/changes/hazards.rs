@@ -24,6 +24,7 @@ async fn a_change_that_readers_of_all_files_would_misread_is_a_problem() {
         ("", TENS, ""),
         ("", appended, ""),
         ("", WITH_SHOP, "mixed_output"),
+        ("", "source.columns = [{ name = 'shop' }]", "mixed_output"),
         ("sink.format = 'parquet'", WITH_SHOP, ""),
         ("sink.format = 'parquet'", DECIMAL, "mixed_output"),
         (WITH_SHOP, BY_SHOP, "mixed_output"),
@@ -77,13 +78,14 @@ async fn drift_is_a_problem_until_the_job_file_resolves_it() {
 
 #[tokio::test]
 async fn input_that_stays_in_the_old_directory_is_a_problem() {
-    for (moved, expected) in [(&["a.csv"][..], "files_left_behind"), (&["a.csv", "b.csv"], "")] {
+    for (moved, expected) in [(&["a.csv"][..], "files_left_behind"), (&["a.csv", "k=1/b.csv"], "")] {
         let fixture = Fixture::new();
         fixture.run_until(&[], Point::Published, 1).await;
 
         let dir = fixture.dir.path();
-        fs::write(dir.join("in/b.csv"), "n\n99\n").unwrap();
-        fs::create_dir(dir.join("new")).unwrap();
+        fs::create_dir(dir.join("in/k=1")).unwrap();
+        fs::write(dir.join("in/k=1/b.csv"), "n\n99\n").unwrap();
+        fs::create_dir_all(dir.join("new/k=1")).unwrap();
         for name in moved {
             fs::copy(dir.join("in").join(name), dir.join("new").join(name)).unwrap();
         }
