@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::{Value, json};
@@ -13,6 +14,8 @@ use crate::args::ClientArgs;
 use crate::output::resources::format_scalar;
 use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
+
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// New amounts by resource name. `None` removes one.
 type QuotaChanges = BTreeMap<String, Option<f64>>;
@@ -247,11 +250,18 @@ pub(super) async fn change_on_leader(
     changes: Value,
 ) -> anyhow::Result<bool> {
     let request = json!({"kind": "role", "action": format!("set_{setting}"), "id": role, setting: changes});
-    match api::post::<Value>(client, "/tepui/v1/actions", &request).await {
-        Ok(_) => Ok(true),
-        // The masters lack the action, or the leader has failed. An invalid change is refused either way.
-        Err(error) if matches!(api::rejection_status(&error), Some(400 | 404 | 504)) => Ok(false),
-        Err(error) => Err(error),
+    let started = Instant::now();
+    loop {
+        let Err(error) = api::post::<Value>(client, "/tepui/v1/actions", &request).await else {
+            return Ok(true);
+        };
+        match api::rejection_status(&error) {
+            // The masters lack the action. An invalid change is refused either way.
+            Some(400 | 404) => return Ok(false),
+            // The outcome is unknown, and the change is safe to repeat.
+            Some(504) if started.elapsed() < client.timeout => tokio::time::sleep(RETRY_DELAY).await,
+            _ => return Err(error),
+        }
     }
 }
 

@@ -60,6 +60,19 @@ pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
     let grace_ms = args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
     client.kill_driver(&args.name, grace_ms).await.with_context(describe_failure)?;
 
+    let name = &args.name;
+    let stored = client.state_get(name, REGISTER_KEY).await.unwrap_or_default();
+    if serde_json::from_slice(stored.value()).is_ok_and(|register| has_unpublished_rows(&register)) {
+        let outlook = if args.remove {
+            "a removed stream never publishes them".to_owned()
+        } else {
+            format!("`tepui stream stop {name}` publishes them")
+        };
+        output::print_status(&format!(
+            "warning: the sink may lack rows that {name} has committed; {outlook}"
+        ));
+    }
+
     if args.remove {
         let timeout = args.client.timeout.saturating_add(args.grace.unwrap_or_default());
         remove(&client, &args.name, timeout)
@@ -73,14 +86,6 @@ pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
 
     let result = serde_json::json!({"action": "kill", "name": args.name});
     output::confirm(args.client.output, &result, &message)?;
-
-    let name = &args.name;
-    let stored = client.state_get(name, REGISTER_KEY).await.unwrap_or_default();
-    if serde_json::from_slice(stored.value()).is_ok_and(|register| has_unpublished_rows(&register)) {
-        output::print_status(&format!(
-            "warning: the sink may lack rows that {name} has committed; `tepui stream stop {name}` publishes them"
-        ));
-    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -95,6 +95,9 @@ async fn dismiss_on_cluster(client: &Client, name: &str, kind: &str) -> anyhow::
         );
         sleep(POLL_INTERVAL).await;
     }
+
+    let remains = read_status(client, name).await?.problems.iter().any(|problem| problem.kind == kind);
+    anyhow::ensure!(!remains, "{name} still reports {kind}; fix its cause, and repeat the command");
     Ok(())
 }
 
