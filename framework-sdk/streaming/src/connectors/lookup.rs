@@ -2,8 +2,8 @@
 //!
 //! A slot sees one version of the table from start to end, and each record counts once, whichever attempt is committed.
 //!
-//! A version that has every key of the loaded one is used at once. Any other must be complete. A slot waits briefly for
-//! that, and then continues with the loaded version, or stalls if there is none.
+//! A version that has every key of the loaded one need not settle. Any other must be complete. A slot waits briefly for
+//! a writer, and then continues with the loaded version, or stalls if there is none.
 
 mod completeness;
 #[cfg(test)]
@@ -305,8 +305,10 @@ impl Lookup {
         };
 
         let can_hold_both = self.rows.bytes <= self.max_bytes / RETAINED_DIVISOR;
+        let has_waited = evidence.settle_time.is_zero() || now - pending.outdated_at >= CHANGE_TIMEOUT;
         if can_hold_both
             && self.loaded.is_some_and(|(loaded, _)| evidence.is_replaced || version.length >= loaded.length)
+            && (has_waited || !is_open_for_writing(&self.table.path))
             && let Ok(rows) = pending.content.get_or_insert_with(|| self.share_or_load(version))
             && !rows.summary.is_unterminated
             && self.rows.by_key.keys().all(|key| rows.by_key.contains_key(key))

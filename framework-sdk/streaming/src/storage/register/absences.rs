@@ -14,6 +14,8 @@ pub(crate) struct Absences {
     pub(crate) members: MemberTally,
     /// Where each type of message has had the fields of the columns that are optional or have a default.
     pub(crate) fields: BTreeMap<String, FieldPlaces>,
+    /// By type and column, the lowest ID of a schema with such a field. `None` once its removal has been reported.
+    pub(crate) first_schemas: BTreeMap<String, BTreeMap<String, Option<u32>>>,
     /// Rows with a null in their deduplication key.
     pub(crate) keyless_rows: u64,
     pub(crate) tables: BTreeMap<String, TableHistory>,
@@ -69,7 +71,7 @@ pub(crate) struct MemberGaps {
     pub(crate) start: u64,
     /// The number of records up to the end of the last run.
     pub(crate) end: u64,
-    first_run: u64,
+    pub(crate) first_run: u64,
     pub(crate) last_run: u64,
     pub(crate) longest_run: u64,
 }
@@ -160,6 +162,8 @@ pub(crate) struct TableHistory {
     pub(crate) before_change: Option<(u64, u64)>,
     /// The percentage of unmatched records before a change that has raised it.
     pub(crate) usual_percent: Option<u64>,
+    /// The raised percentage that was reported last.
+    pub(crate) reported_percent: u64,
     /// When executors last had different versions.
     pub(crate) diverged_at_ms: Option<i64>,
 }

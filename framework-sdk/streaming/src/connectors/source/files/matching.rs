@@ -119,8 +119,10 @@ impl Resemblance<'_> {
         let Self { name, stamp, former, old } = *self;
         let is_deleted = is_deleted(old);
         let is_namesake = classify(name).unrotated == classify(former).unrotated;
-        // An object that is uploaded again has its old ID.
-        let is_same_inode = stamp.id == old.stamp.id && dir.bucket.is_none();
+        // An object that is uploaded again has its old ID, and so may a new file that has no birth time.
+        let has_birth_time = || dir.path.join(name).metadata().is_ok_and(|file| file.created().is_ok());
+        let is_same_inode =
+            stamp.id == old.stamp.id && dir.bucket.is_none() && (!is_deleted || has_birth_time());
         if !old.done || is_same_inode || (is_namesake && !is_deleted) {
             return Ok(true);
         }

@@ -11,11 +11,14 @@ use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{Absences, MemberGaps, MemberTally, RegisterExtension, SlotAbsences};
 
+const REMOVED_FIELD: ProblemKind = ProblemKind("removed_field");
 const MISSING_MEMBER: ProblemKind = ProblemKind("missing_member");
 const MEMBER_REMEDY: &str = "if it has another name, add that to the column's `aliases`; if records may lack it, give \
                              the column `optional = true`";
 /// This many consecutive records with or without a member are no coincidence.
 const MIN_RUN: u64 = 20;
+/// A member that this many records have had is not sparse, even if its producers then drop it one by one.
+const MIN_RELIABLE_RUN: u64 = 1000;
 /// Maximum number of message types whose fields are remembered.
 const MAX_TYPES: usize = 64;
 
@@ -35,12 +38,17 @@ pub(super) fn judge(
     let reports: Vec<&SlotAbsences> = results.iter().map(|result| &*result.absences).collect();
 
     let history = &mut extension.absences;
+    let committed = history.members.clone();
     for report in &reports {
         history.members.append(&report.members);
         history.keyless_rows += report.keyless_rows;
     }
     judge_fields(history, &reports)?;
-    judge_members(&job.source, &mut history.members, problems)?;
+    judge_members(&job.source, &mut history.members, &committed, problems)?;
+    if let Some(message) = find_removed_fields(history, &reports) {
+        let remedy = "if a field was renamed, add its new name to the column's `aliases`";
+        problems.raise_until_dismissed(REMOVED_FIELD, &job.name, &message, remedy);
+    }
 
     tables::judge(job, batch_time_ms, &reports, &mut history.tables, problems);
     extension.unmatched_records =
@@ -75,9 +83,37 @@ fn judge_fields(history: &mut Absences, reports: &[&SlotAbsences]) -> Result<(),
     Ok(())
 }
 
+/// Describes the columns whose field a later schema has dropped, each only once.
+fn find_removed_fields(history: &mut Absences, reports: &[&SlotAbsences]) -> Option<String> {
+    let writers = reports.iter().flat_map(|report| &report.writers);
+    let mut writers: Vec<_> =
+        writers.filter_map(|writer| Some((writer.schema.parse::<u32>().ok()?, writer))).collect();
+    writers.sort_by_key(|(id, _)| *id);
+
+    let mut removed = Vec::new();
+    for (id, writer) in writers {
+        let Some(known) = history.fields.get(&writer.type_name) else { continue };
+        let first_schemas = history.first_schemas.entry(writer.type_name.clone()).or_default();
+        first_schemas.retain(|column, _| known.contains_key(column));
+
+        for column in writer.found.keys() {
+            let first = first_schemas.entry(column.clone()).or_insert(Some(id));
+            *first = first.map(|first| first.min(id));
+        }
+        for column in &writer.lacking {
+            if first_schemas.get_mut(column).and_then(|first| first.take_if(|first| *first < id)).is_some() {
+                removed.push(format!("`{column}` in schema {id}"));
+            }
+        }
+    }
+    (!removed.is_empty())
+        .then(|| format!("fields are gone, and are read as null or as their default: {}", removed.join(", ")))
+}
+
 fn judge_members(
     source: &Source,
     tally: &mut MemberTally,
+    committed: &MemberTally,
     problems: &ProblemTracker,
 ) -> Result<(), SlotFailure> {
     tally.gaps.retain(|column, _| {
@@ -85,14 +121,19 @@ fn judge_members(
     });
 
     // A receiver has acknowledged its records, and one sender must not stop the job for the others.
-    let has_disappeared = |gaps: &MemberGaps| gaps.start >= MIN_RUN && gaps.longest_run >= MIN_RUN;
+    let has_disappeared = |gaps: &MemberGaps| {
+        let run = if gaps.start >= MIN_RELIABLE_RUN { gaps.longest_run } else { gaps.first_run };
+        gaps.start >= MIN_RUN && run >= MIN_RUN
+    };
     if !matches!(source.input, Input::Received(_))
         && let Some((column, gaps)) = tally.gaps.iter().find(|(_, gaps)| has_disappeared(gaps))
     {
         return Err(SlotFailure::fatal(format!(
-            "the JSON member `{column}` was in each of the first {} records, and is now missing from {} in a row; \
-             {MEMBER_REMEDY}",
-            gaps.start, gaps.longest_run
+            "the JSON member `{column}` was in each of the first {} records, and is now missing from {} in a row \
+             ({} already committed with null); {MEMBER_REMEDY}",
+            gaps.start,
+            gaps.longest_run,
+            committed.gaps.get(column).map_or(0, |gaps| gaps.records)
         )));
     }
 
@@ -148,4 +189,29 @@ pub(super) fn describe(job: &Job, extension: &RegisterExtension) -> Vec<String> 
         ));
     }
     notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::register::WriterFields;
+
+    #[test]
+    fn only_a_later_schema_removes_a_field_and_is_reported_once() {
+        let mut history = Absences::default();
+        for (id, has_field, is_reported) in
+            [(2, true, false), (1, false, false), (3, false, true), (2, true, false), (3, false, false)]
+        {
+            let mut writer = WriterFields { schema: id.to_string(), ..WriterFields::default() };
+            if has_field {
+                writer.found.insert("n".to_owned(), "1.".to_owned());
+            } else {
+                writer.lacking.push("n".to_owned());
+            }
+
+            let report = SlotAbsences { writers: vec![writer], ..SlotAbsences::default() };
+            judge_fields(&mut history, &[&report]).unwrap();
+            assert_eq!(find_removed_fields(&mut history, &[&report]).is_some(), is_reported, "{id}");
+        }
+    }
 }

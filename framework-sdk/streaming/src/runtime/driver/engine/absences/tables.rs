@@ -41,10 +41,11 @@ pub(super) fn judge(
             let message = format!(
                 "since lookup table `{name}` changed, {percent}% of the records have no match, up from {usual}%"
             );
-            problems.raise(
+            problems.raise_until_dismissed(
                 UNMATCHED,
+                &job.name,
                 &message,
-                "write the complete table again, or run `tepui stream dismiss` if the change is intended",
+                "unless that is intended, write the complete table again",
             );
         }
     }
@@ -103,7 +104,14 @@ fn judge_version(table: &mut TableHistory) -> Option<(u64, u64)> {
         table.usual_percent = None;
         return None;
     }
-    table.usual_percent.replace(usual).is_none().then_some((usual, percent))
+
+    // An operator may have dismissed the last report.
+    let is_known = table.usual_percent.replace(usual).is_some();
+    if is_known && percent <= table.reported_percent + MAX_RISE_PERCENT {
+        return None;
+    }
+    table.reported_percent = percent;
+    Some((usual, percent))
 }
 
 pub(super) fn describe(tables: &Tables) -> Option<String> {
