@@ -146,7 +146,7 @@ impl Type {
             Self::Text => Some(Value::Text(text.to_owned())),
             Self::Int => text.parse().ok().or_else(|| parse_int(text.trim())).map(Value::Int),
             Self::Decimal => parse_decimal(text.trim()).map(Value::Decimal),
-            Self::Float => text.trim().parse().ok().and_then(Value::float),
+            Self::Float => Float::parse(text.trim()).map(Value::Float),
             Self::Bool => parse_bool(text.trim()).map(Value::Bool),
             Self::Time => time::parse_timestamp(text.trim(), None).map(Value::Time),
             Self::TimeMicros => time::parse_precise(text.trim(), None)?.micros().map(Value::TimeMicros),

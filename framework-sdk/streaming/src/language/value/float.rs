@@ -17,6 +17,17 @@ impl Float {
         value.is_finite().then_some(Self(if value == 0.0 { 0.0 } else { value }))
     }
 
+    /// Returns `None` also for a number that is too small to differ from 0.
+    #[inline]
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let value: f64 = text.parse().ok()?;
+        let mut significand = text.bytes().take_while(|byte| !matches!(byte, b'e' | b'E'));
+        if value == 0.0 && significand.any(|byte| matches!(byte, b'1'..=b'9')) {
+            return None;
+        }
+        Self::new(value)
+    }
+
     /// Returns the number.
     pub fn get(self) -> f64 {
         self.0
@@ -70,10 +81,12 @@ mod tests {
 
     #[test]
     fn floats_are_finite_and_have_one_zero() {
-        for text in ["NaN", "inf", "-Infinity", "1e999", "", "1,5", "0x10"] {
+        for text in ["NaN", "inf", "-Infinity", "1e999", "-1e-999", "", "1,5", "0x10"] {
             assert_eq!(Type::Float.parse(text), None, "{text}");
         }
-        for (text, written) in [("-0", "0.0"), ("-2.5e3", "-2500.0"), ("1E-7", "1e-7"), (" .1 ", "0.1")] {
+        for (text, written) in
+            [("-0", "0.0"), ("0E-18", "0.0"), ("-2.5e3", "-2500.0"), ("1E-7", "1e-7"), (" .1 ", "0.1")]
+        {
             assert_eq!(Type::Float.parse(text).unwrap().to_text(), written);
         }
     }

@@ -29,6 +29,10 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
         );
     }
 
+    if text.trim().parse::<f64>() == Ok(0.0) && Type::Float.parse(text).is_none() {
+        return Some("it is so small that it would become 0; set `type = \"text\"` to keep it".to_owned());
+    }
+
     let mut remedies = Vec::new();
     if parses(declared, Type::Decimal) {
         remedies.push("`type = \"decimal\"` or `\"float\"`".to_owned());

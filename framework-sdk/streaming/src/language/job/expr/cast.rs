@@ -254,7 +254,9 @@ impl Conversion {
                 Value::Int(datum.to_exact()?.to_i64()?)
             }
             (_, Type::Decimal) => return Some(Datum::Exact(datum.to_exact()?, self.to)),
-            (None, Type::Float) => Value::float(datum.to_f64()?)?,
+            (None, Type::Float) => {
+                Value::float(datum.to_f64().filter(|float| *float != 0.0 || !datum.is_nonzero())?)?
+            }
             (None | Some(Value::Decimal(_) | Value::ScaledDecimal { .. }), Type::Time | Type::TimeMicros) => {
                 Value::Int(datum.to_exact()?.to_whole()?).cast(self.to)?
             }

@@ -157,10 +157,28 @@ impl Term {
             Self::Compute { function, left, right } => left
                 .compute(row)
                 .and_then(|left| function.apply_exactly(&left, &right.compute(row)?, Type::Decimal)),
-            Self::Call { function, arguments }
-                if matches!(**function, ScalarFunction::Cast { .. } | ScalarFunction::TryCast(_)) =>
-            {
-                arguments[0].compute(row)
+            Self::Call { function, arguments } => match &**function {
+                ScalarFunction::Cast { .. } | ScalarFunction::TryCast(_) => arguments[0].compute(row),
+                // The others pass on the 0 of such a step.
+                ScalarFunction::Convert(cast)
+                    if cast.from.is_decimal() && cast.to.is_decimal() && cast.size.is_none() =>
+                {
+                    return arguments[0].is_nonzero(row);
+                }
+                ScalarFunction::Coalesce => {
+                    let chosen =
+                        arguments.iter().find(|term| term.compute(row).is_ok_and(|value| !value.is_null()));
+                    return chosen.is_some_and(|term| term.is_nonzero(row));
+                }
+                _ => self.compute(row),
+            },
+            Self::Exact {
+                function: Arithmetic::Multiply | Arithmetic::Divide,
+                left,
+                right,
+                kind: Type::Decimal,
+            } => {
+                return left.is_nonzero(row) && right.is_nonzero(row);
             }
             _ => self.compute(row),
         };
@@ -311,6 +329,10 @@ impl Arithmetic {
             Self::Divide => left / right,
             Self::Remainder => left % right,
         };
+
+        if result == 0.0 && matches!(self, Self::Multiply | Self::Divide) && left != 0.0 && right != 0.0 {
+            return Err(Uncomputable::OutOfRange);
+        }
         Value::float(result).ok_or(Uncomputable::OutOfRange)
     }
 

@@ -28,7 +28,11 @@ impl<S, X, P> Engine<S, X, P> {
         );
         let has_scales = self.setup.job.rules.applies(Correction::DeclaredScale);
         let types = if has_scales { "`decimal(38,18)` or `double precision`" } else { "`double precision`" };
-        let remedy = format!("cast the result to {types}; if 0 is right, ask for it with `round(…, 6)`");
+        let remedy = format!(
+            "cast the result to {types}; if 0 is right, ask for it with `round(…, 6)`; if this problem outlasts the \
+             change, run `tepui stream dismiss {} {}`",
+            self.setup.job.name, ROUNDED_TO_ZERO.0
+        );
         self.stalls.problems().raise(ROUNDED_TO_ZERO, &message, &remedy);
     }
 }

@@ -17,11 +17,7 @@ impl Parser<'_> {
             return (parsed.term, self.columns[index].kind);
         }
 
-        let is_declared = |term: &Term| match term {
-            Term::Column(index) => self.columns[*index].kind.declared_scale().is_some(),
-            _ => false,
-        };
-        if parsed.kind == Some(Type::Decimal) && parsed.term.has_decimal_operand(&is_declared) {
+        if self.has_declared_scale(&parsed) {
             let kind = self.find_exact_type(&parsed.term);
             return store_as(parsed.term, kind);
         }
@@ -34,6 +30,15 @@ impl Parser<'_> {
             }
         }
         (term, kind)
+    }
+
+    /// Returns whether `value` is a decimal that gets digits from a `decimal(p,s)` column.
+    pub(super) fn has_declared_scale(&self, value: &TypedTerm) -> bool {
+        let is_declared = |term: &Term| match term {
+            Term::Column(index) => self.columns[*index].kind.declared_scale().is_some(),
+            _ => false,
+        };
+        value.kind == Some(Type::Decimal) && value.term.has_decimal_operand(&is_declared)
     }
 
     fn find_exact_type(&self, term: &Term) -> Type {

@@ -6,7 +6,7 @@
 use std::mem;
 
 use super::{ParseResult, Parser};
-use crate::language::job::expr::cast::CastTarget;
+use crate::language::job::expr::cast::{CastTarget, Conversion};
 use crate::language::job::expr::functions::resolve;
 use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
@@ -52,6 +52,12 @@ impl Parser<'_> {
 
     /// Applies `try_cast`.
     pub(super) fn try_cast(&self, value: TypedTerm, target: CastTarget) -> TypedTerm {
+        // The cast of the releases would keep only six places.
+        if target.kind == Type::Decimal && self.has_declared_scale(&value) {
+            let conversion = Conversion::new(Type::Decimal, Type::Decimal, target.size);
+            return TypedTerm::call(ScalarFunction::TryConvert(conversion), vec![value], Some(Type::Decimal));
+        }
+
         let zone = self.find_cast_zone(&value, target);
         set_cast_zone(value.try_cast(target, self.rules), zone)
     }

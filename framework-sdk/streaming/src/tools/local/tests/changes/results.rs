@@ -169,7 +169,11 @@ async fn aggregates_and_parquet_keep_a_declared_scale() {
 
 #[tokio::test]
 async fn input_with_more_digits_than_declared_is_a_bad_record() {
-    for (value, advice) in [("0.000000001", "decimal(38,9)"), ("10000000000", "raise the first number")] {
+    for (value, advice) in [
+        ("0.000000001", "decimal(38,9)"),
+        ("10000000000", "raise the first number"),
+        ("1e-400", "would become 0"),
+    ] {
         let error = Fixture::with_input(&format!("x\n{value}\n")).finish(&[AMOUNTS]).await.unwrap_err();
         assert!(error.to_string().contains(advice), "{error}");
     }

@@ -23,6 +23,9 @@ fn an_operand_with_a_scale_keeps_all_places_under_any_rules() {
         ("coalesce(coins, 1)", "0.00000003"),
         ("coins::numeric", "0.00000003"),
         ("price::decimal(30,1)", "123456789012345678901234.6"),
+        ("TRY_CAST(coins AS DECIMAL)", "0.00000003"),
+        ("TRY_CAST(price AS DECIMAL)", "123456789012345678901234.56"),
+        ("TRY_CAST(price AS DECIMAL(18,6))", "null"),
         ("coins::bigint", "0"),
         ("coins::double precision", "3e-8"),
         ("coins > 0 AND coins < price AND coins > f AND coins = 0.00000003 AND coins > 0.000000029", "true"),
@@ -64,6 +67,9 @@ fn a_number_that_becomes_zero_is_reported_unless_that_was_asked_for() {
         ("SELECT x FROM source, unnest(j) t(x DECIMAL)", true),
         ("SELECT x FROM (SELECT 1.0 / ms AS x FROM source) t WHERE x > 0", true),
         ("SELECT x * 1000000000 AS y FROM (SELECT 1.0 / ms AS x FROM source) t", false),
+        ("coalesce(TRY_CAST(f AS DECIMAL), 1) * 100", true),
+        ("coalesce(coins - coins, 1) * 100", false),
+        ("1 / ms * 1.5", false),
         ("round(1.0 / ms, 6)", false),
         ("f::decimal(10,2)", false),
         ("coins - coins", false),
@@ -73,4 +79,20 @@ fn a_number_that_becomes_zero_is_reported_unless_that_was_asked_for() {
         pipeline.apply(&mut row, &mut Vec::new()).unwrap();
         assert_eq!(pipeline.zeroed.take().len(), usize::from(is_reported), "{sql}");
     }
+}
+
+#[test]
+fn a_float_that_underflows_is_out_of_range() {
+    let cases = [
+        ("f * 1e-320", "!out of range"),
+        ("f / 1e308 / 1e308", "!out of range"),
+        ("exp(-ms)", "!out of range"),
+        ("power(f, 40)", "!out of range"),
+        ("power(coins, 50)", "!out of range"),
+        ("TRY_CAST(s || 'e-400' AS DOUBLE PRECISION)", "null"),
+        ("TRY_CAST((s || 'e-400')::json AS DOUBLE PRECISION)", "null"),
+        ("f * 1e-310 > 0", "true"),
+        ("f * 0 + 0 / f + power(f - f, 2)", "0.0"),
+    ];
+    assert_results(&cases, |sql| run_on(parse_sql(sql, &RECORD), &RECORD));
 }
