@@ -40,6 +40,9 @@ impl<'a> Planner<'a> {
 
     fn plan_joins(&mut self, table: &TableWithJoins) -> Result<Relation, JobError> {
         let mut relation = self.plan_table(&table.relation)?;
+        relation.has_zone = self.options.has_zone;
+        relation.declared_zone = self.options.declared_zone.cloned();
+
         for join in &table.joins {
             self.plan_join(&mut relation, join)?;
         }

@@ -143,7 +143,7 @@ impl Grouping {
                 return Err(unsupported(name, "only one window is allowed"));
             }
             (Node::Window(name), _) => {
-                let section = window::translate(name, &key.operands, &input.fields)?;
+                let section = window::translate(name, &key.operands, input)?;
                 self.window = Some((key, section));
             }
             (_, Some([length])) if self.expire_after.is_none() => {

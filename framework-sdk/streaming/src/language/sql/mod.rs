@@ -85,19 +85,23 @@ pub fn job(text: &str) -> Result<Job, JobError> {
 
 /// Builds the job of `sql` and the other keys of its file, which are in `description`.
 fn build_job(description: Table, sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Job, JobError> {
+    let declared_zone = description.get("zone").and_then(Value::as_str).and_then(Zone::from_name);
+    let declared_zone = declared_zone.as_ref().filter(|zone| !zone.is_utc());
+    let options = Options { json_cast, has_zone: declared_zone.is_some(), declared_zone };
+
     // The zone may be that of the statement's window, and is then known only after a translation.
-    let job = translate_job(description.clone(), sql, inputs, Options { json_cast, has_zone: false })?;
-    if job.zone.as_ref().is_none_or(Zone::is_utc) {
+    let job = translate_job(description.clone(), sql, inputs, options)?;
+    if options.has_zone || job.zone.as_ref().is_none_or(Zone::is_utc) {
         return Ok(job);
     }
-    translate_job(description, sql, inputs, Options { json_cast, has_zone: true })
+    translate_job(description, sql, inputs, Options { has_zone: true, ..options })
 }
 
 fn translate_job(
     mut description: Table,
     sql: &str,
     inputs: &Inputs,
-    options: Options,
+    options: Options<'_>,
 ) -> Result<Job, JobError> {
     description.extend(statement::translate(sql, inputs, options)?);
 

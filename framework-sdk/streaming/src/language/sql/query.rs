@@ -16,6 +16,7 @@ use super::from::{STREAM, apply_alias};
 use super::order::{Ordering, RowRange};
 use super::output::Output;
 use super::relation::{Deduplication, Item, Relation};
+use super::statement::Options;
 use super::{grouping, names, reject_clauses, unsupported, window};
 use crate::language::job::{Inputs, JobError};
 
@@ -26,7 +27,7 @@ const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of 
 
 pub(super) struct Planner<'a> {
     pub(super) inputs: &'a Inputs,
-    has_zone: bool,
+    pub(super) options: Options<'a>,
     /// The `WITH` queries in scope, innermost last. One that cannot be translated is an error only if it is used.
     named_queries: Vec<(String, Result<Relation, JobError>)>,
 }
@@ -68,14 +69,14 @@ impl<'q> Trailer<'q> {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(inputs: &'a Inputs, has_zone: bool) -> Result<Self, JobError> {
+    pub(super) fn new(inputs: &'a Inputs, options: Options<'a>) -> Result<Self, JobError> {
         if inputs.tables.iter().any(|table| table.name == STREAM) {
             return Err(JobError::single(
                 "tables.source",
                 "this name is reserved for the stream in SQL jobs",
             ));
         }
-        Ok(Self { inputs, has_zone, named_queries: Vec::new() })
+        Ok(Self { inputs, options, named_queries: Vec::new() })
     }
 
     pub(super) fn plan_statement(mut self, query: &Query) -> Result<Table, JobError> {
@@ -166,7 +167,6 @@ impl<'a> Planner<'a> {
     ) -> Result<Relation, JobError> {
         reject_other_clauses(select)?;
         let mut relation = self.plan_from(&select.from)?;
-        relation.has_zone = self.has_zone;
         if let Some(condition) = &select.selection {
             let condition = Binder::new(&relation, &[]).bind(condition)?;
             relation.filter(&condition)?;

@@ -13,6 +13,7 @@ use crate::language::job::expr::Context;
 use crate::language::job::expr::cast::CastTarget;
 use crate::language::job::expr::parser::parse_term;
 use crate::language::job::{AggregateFunction, JobError, MAX_OPERATORS, Rules};
+use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 /// Number of columns that an error lists.
@@ -30,6 +31,8 @@ pub(super) struct Relation {
     pub(super) has_order_by: bool,
     /// See [`super::statement::Options::has_zone`].
     pub(super) has_zone: bool,
+    /// See [`super::statement::Options::declared_zone`].
+    pub(super) declared_zone: Option<Zone>,
     /// Set after an aggregation or a sort. It then holds the whole job, and the fields are its expressions.
     pub(super) output: Option<Box<Output>>,
 }

@@ -12,6 +12,7 @@ use toml::Table;
 use super::query::Planner;
 use super::{invalid, unsupported};
 use crate::language::job::{Inputs, JobError, PatternBudget};
+use crate::language::time::Zone;
 
 /// The translated job contains the statement, and cannot be larger.
 const MAX_STATEMENT_BYTES: usize = 48 * 1024;
@@ -50,22 +51,24 @@ pub(super) enum JsonCast {
 
 /// What the translation of a statement depends on, besides the job's inputs.
 #[derive(Clone, Copy)]
-pub(super) struct Options {
+pub(super) struct Options<'a> {
     pub(super) json_cast: JsonCast,
     /// The job may have a zone other than UTC, so literals keep what a zone would tell apart. Under rules without a
     /// zone, they parse to the same trees as otherwise.
     pub(super) has_zone: bool,
+    /// The key `zone`, unless it is UTC.
+    pub(super) declared_zone: Option<&'a Zone>,
 }
 
 /// Returns the job keys that `sql` stands for.
-pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options) -> Result<Table, JobError> {
+pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options<'_>) -> Result<Table, JobError> {
     let budget = PatternBudget::current();
     let plan = || {
         if let Some(budget) = &budget {
             budget.install();
         }
         match parse(sql, options.json_cast)?.as_slice() {
-            [Statement::Query(query)] => Planner::new(inputs, options.has_zone)?.plan_statement(query),
+            [Statement::Query(query)] => Planner::new(inputs, options)?.plan_statement(query),
             _ => Err(invalid("expected one SELECT")),
         }
     };

@@ -4,17 +4,18 @@ use toml::Table;
 
 use super::bound_expr::{Node, Scalar};
 use super::literal::Interval;
-use super::relation::Field;
+use super::relation::{Field, Relation};
 use super::unsupported;
 use crate::language::job::JobError;
-use crate::language::time::to_utc_timestamp;
+use crate::language::time::{DAY_MS, Zone, to_utc_timestamp};
 use crate::language::value::{Type, Value};
 
 pub(super) const FUNCTIONS: [&str; 3] = ["date_bin", "hop", "session"];
 /// The first output columns of a job with windows.
 pub(super) const BOUNDS: [&str; 2] = ["window_start", "window_end"];
 
-pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) -> Result<Table, JobError> {
+pub(super) fn translate(function: &str, arguments: &[Scalar], input: &Relation) -> Result<Table, JobError> {
+    let fields = &input.fields;
     let usage = || {
         let arguments = match function {
             "date_bin" => "size, time[, offset][, 'zone']",
@@ -46,9 +47,8 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
             (Node::Text(zone), _) => ("zone", zone.clone()),
             // PostgreSQL's form, with the start of any one window.
             (Node::Timestamp(origin), Node::Interval(Interval::Milliseconds(step))) if options.len() == 1 => {
-                let Some(Value::Time(origin)) = Type::Time.parse(&to_utc_timestamp(origin)) else {
-                    return Err(unsupported(origin, "not a valid timestamp"));
-                };
+                let has_whole_days = lengths.iter().all(|(_, length)| is_whole_days(length));
+                let origin = read_origin(origin, input.declared_zone.as_ref(), has_whole_days)?;
                 ("offset", Interval::Milliseconds(origin.rem_euclid(*step)).to_string())
             }
             _ => return Err(usage()),
@@ -58,6 +58,31 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], fields: &[Field]) 
         }
     }
     Ok(section)
+}
+
+/// Returns the start of a window on the clock that the windows follow: that of `zone` for whole days, or else UTC.
+fn read_origin(text: &str, zone: Option<&Zone>, has_whole_days: bool) -> Result<i64, JobError> {
+    let in_utc = to_utc_timestamp(text);
+    let Some(Value::Time(ms)) = Type::Time.parse(&in_utc) else {
+        return Err(unsupported(text, "not a valid timestamp"));
+    };
+
+    let has_offset = in_utc == text;
+    match zone {
+        Some(zone) if has_whole_days && has_offset => {
+            let reason = format!(
+                "these windows follow the clocks of {}; write the origin without an offset",
+                zone.name()
+            );
+            Err(unsupported(text, reason))
+        }
+        Some(zone) if !has_whole_days && !has_offset => Ok(zone.to_utc_ms(ms)),
+        _ => Ok(ms),
+    }
+}
+
+fn is_whole_days(length: &Scalar) -> bool {
+    matches!(length.node, Node::Interval(Interval::Milliseconds(ms)) if ms % DAY_MS == 0)
 }
 
 pub(super) fn is_event_time(time: &Scalar, fields: &[Field]) -> bool {

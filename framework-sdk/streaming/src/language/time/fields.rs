@@ -42,7 +42,15 @@ pub(crate) fn check(pattern: &str, fields: &[DateField], purpose: Purpose, legen
     use DateField::{Colon, Day, Hour, Minute, Month, Other, Second, Year};
 
     let has = |run: &[DateField]| fields.windows(run.len()).any(|window| window == run);
-    if has(&[Hour, Colon, Month]) || has(&[Hour, Month, Second]) {
+    let ends_with_month =
+        fields.strip_suffix(&[Hour, Other, Month]).is_some_and(|date| date.contains(&Month));
+    if ends_with_month
+        || has(&[Day, Hour, Month])
+        || has(&[Day, Other, Hour, Month])
+        || has(&[Hour, Month, Second])
+        || has(&[Hour, Colon, Month])
+        || has(&[Hour, Other, Month, Other, Second])
+    {
         return Some(format!("the pattern `{pattern}` has the month in place of the minute; {legend}"));
     }
     if has(&[Year, Other, Minute, Other, Day]) {

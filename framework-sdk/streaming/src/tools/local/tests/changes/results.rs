@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::Fixture;
-use crate::language::job::Rules;
+use crate::language::job::{Job, Rules};
 use crate::language::time::{Zone, format_rfc3339_ms, parse_rfc3339_ms};
 use crate::runtime::driver::Point;
 use crate::runtime::environment::DriverOptions;
@@ -102,6 +102,27 @@ async fn a_window_is_labeled_with_its_own_day() {
         fixture.finish(&[TIMES, keys, &query]).await.unwrap();
         assert_eq!(fixture.output("out"), format!("d,m {expected}"), "{keys}{zone}");
     }
+}
+
+#[tokio::test]
+async fn the_origin_of_windows_is_in_the_declared_zone() {
+    let query = |size: &str, origin: &str| {
+        format!(
+            "SELECT date_bin(INTERVAL '{size}', t, TIMESTAMPTZ '2024-01-01 {origin}') AS w FROM source GROUP BY 1"
+        )
+    };
+    for (size, origin) in [("6 hours", "00:00"), ("6 hours", "00:00+01"), ("1 day", "00:00")] {
+        let fixture = Fixture::with_input("t\n2024-02-29T23:30:00Z\n");
+        fixture.finish(&[TIMES, "zone = 'Europe/Berlin'", &sql(&query(size, origin))]).await.unwrap();
+        assert_eq!(fixture.output("out"), "w 2024-02-29T23:00:00Z", "{size}, {origin}");
+    }
+
+    let text = format!(
+        "name = 'a'\nzone = 'Europe/Berlin'\nsource.kind = 'files'\nsource.path = '/in'\n{TIMES}\n{}",
+        sql(&query("1 day", "00:00+01"))
+    );
+    let error = Job::from_toml_str(&text).unwrap_err().to_string();
+    assert!(error.contains("without an offset"), "{error}");
 }
 
 #[tokio::test]

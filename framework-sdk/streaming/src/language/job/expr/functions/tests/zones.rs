@@ -26,6 +26,7 @@ const IN_BERLIN: &[(&str, &str)] = &[
     ("t::date = DATE '2024-03-02' AND d = DATE '2024-07-01' AND d = '2024-07-01'", "true"),
     ("date_trunc('day', t) IN (DATE '2024-03-02') AND greatest(t, d)::date = d", "true"),
     ("coalesce(t, t) BETWEEN '2024-03-02' AND DATE '2024-03-03'", "true"),
+    ("SELECT b FROM source, unnest(ARRAY[t >= TIMESTAMP '2024-03-02']) u(b)", "true"),
     ("d::timestamp", "2024-06-30T22:00:00Z"),
     ("(d || ' 12:00')::timestamp(3)", "2024-07-01T10:00:00Z"),
     ("to_timestamp(d || ' 12', 'YYYY-MM-DD HH24')", "2024-07-01T10:00:00Z"),
@@ -96,6 +97,9 @@ fn a_pattern_that_repeats_a_field_keeps_only_a_new_job_from_running() {
     for (sql, expected) in [
         ("to_timestamp(s, 'yyyy-MM-dd HH:mm:ss')", Some("month in place of the minute")),
         ("to_char(t, 'yyyyMMddHHmmss')", Some("month in place of the minute")),
+        ("to_char(t, 'yyyyMMddHHmm')", Some("month in place of the minute")),
+        ("to_char(t, 'yyyy-MM-dd_HH-mm')", Some("month in place of the minute")),
+        ("to_char(t, 'HH.mm.ss')", Some("month in place of the minute")),
         ("date_format(t, '%Y-%M-%d')", Some("minute in place of the month")),
         ("to_date(s, 'YYYY-MM-DD Mon')", Some("reads the month twice")),
         ("to_time(s, '%F %H:%M:%M')", Some("reads the minute twice")),
