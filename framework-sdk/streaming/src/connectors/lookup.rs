@@ -397,6 +397,7 @@ impl Lookup {
                     return Err(invalid_at(record.offset, &"duplicate key"));
                 }
             }
+            rows.summary.has_repeated_times |= decoder.has_repeated_times();
             decoder.merge_cut(&mut rows.cut_columns);
             decoder.merge_absent(&mut absent);
         }

@@ -84,7 +84,7 @@ pub(crate) struct FieldParser<'a> {
     has_cut_digits: Vec<Cell<bool>>,
     /// For each column, the last date of a time in the usual spelling.
     last_dates: Vec<Cell<KnownDate>>,
-    /// Set if the source is ordered by a time in a zone other than UTC.
+    /// Set if the source has a time in a zone other than UTC.
     local_times: Option<Box<LocalTimes>>,
 }
 

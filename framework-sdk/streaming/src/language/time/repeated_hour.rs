@@ -49,6 +49,23 @@ pub(crate) struct LocalMark {
     /// It was taken for the first pass, which a step back has yet to confirm.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_first_pass: bool,
+    /// It was taken for the second pass.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_second_pass: bool,
+}
+
+impl LocalMark {
+    fn new(ms: i64) -> Self {
+        Self { ms, is_first_pass: false, is_second_pass: false }
+    }
+
+    /// Returns whether its pass is in doubt if the next record has `ms`, which occurs only once. The log then has left
+    /// the hour without repeating it, or runs backward. A nearer time is a straggler, or has an offset.
+    #[inline]
+    fn is_doubted_by(self, ms: i64) -> bool {
+        let is_unconfirmed = self.is_first_pass || (self.is_second_pass && ms < self.ms);
+        is_unconfirmed && ms.abs_diff(self.ms) > MIN_SHIFT_MS.unsigned_abs()
+    }
 }
 
 /// The marks of splits, by name.
@@ -73,26 +90,26 @@ pub(crate) struct LocalOrder {
     pub(crate) previous: Option<LocalMark>,
     /// The time of the first record that it has seen.
     pub(crate) start_ms: Option<i64>,
-    /// The order has not shown the pass of some record, which was then taken for the first.
+    /// The order has not shown the pass of some record.
     pub(crate) is_undecided: bool,
+    /// The index of a column with a repeated time about which the order says nothing.
+    pub(crate) guessed_column: Option<usize>,
 }
 
 impl LocalOrder {
     /// Notes a time that has only one meaning.
     #[inline]
     pub(crate) fn pass(&mut self, ms: i64) {
-        // The log has left the repeated hour without stepping back. A nearer time is one with an offset.
-        self.is_undecided |=
-            self.previous.is_some_and(|previous| previous.is_first_pass && ms > previous.ms + MIN_SHIFT_MS);
+        self.is_undecided |= self.previous.is_some_and(|previous| previous.is_doubted_by(ms));
         self.start_ms.get_or_insert(ms);
-        self.previous = Some(LocalMark { ms, is_first_pass: false });
+        self.previous = Some(LocalMark::new(ms));
     }
 
     /// Returns the instant of a time that has two.
     pub(crate) fn place(&mut self, time: RepeatedTime, zone: &Zone) -> i64 {
         let RepeatedTime { first_ms, shift_ms } = time;
-        let first = LocalMark { ms: first_ms, is_first_pass: true };
-        let second = LocalMark { ms: first_ms + shift_ms, is_first_pass: false };
+        let first = LocalMark { is_first_pass: true, ..LocalMark::new(first_ms) };
+        let second = LocalMark { is_second_pass: true, ..LocalMark::new(first_ms + shift_ms) };
         self.start_ms.get_or_insert(first_ms);
 
         let follows = |mark: LocalMark, previous: LocalMark| previous.ms < mark.ms + shift_ms / 2;
@@ -147,7 +164,9 @@ mod tests {
                 "23:59 00:20 00:05 00:58 01:01 00:59 01:02 01:50",
                 false,
             ),
-            ("01:50 02:50 02:10 03:01 02:59 01:50 02:10", "23:50 00:50 01:10 02:01 01:59 23:50 00:10", false),
+            ("01:50 02:50 02:10 03:01 02:59 01:50 02:10", "23:50 00:50 01:10 02:01 01:59 23:50 00:10", true),
+            ("01:50 02:01 01:59 02:50 02:10 03:01 02:59", "23:50 00:01 23:59 00:50 01:10 02:01 01:59", false),
+            ("03:00 02:40 02:20 02:40 02:20 01:50", "02:00 01:40 01:20 01:40 01:20 23:50", true),
             ("01:00 02:00 02:00 03:00", "23:00 00:00 00:00 02:00", true),
             ("02:10", "00:10", true),
             ("09:00 02:10", "08:00 00:10", true),

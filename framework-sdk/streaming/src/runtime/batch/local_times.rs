@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::slot::{SlotProgress, SlotRunner};
 use super::task::{SlotFailure, SlotResult, SlotTask};
-use crate::language::job::Source;
+use crate::language::job::{Job, Source};
 use crate::language::time::repeated_hour::{LocalMarks, LocalOrder, MAX_SHIFT_MS, update_marks};
 use crate::storage::position::Range;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
@@ -53,6 +53,8 @@ pub(crate) struct LocalOutcome {
     marks: LocalMarks,
     /// A split whose order has not shown the pass of a record.
     undecided: Option<String>,
+    /// The index of that record's column, unless it is the one that gives the order.
+    guessed_column: Option<usize>,
 }
 
 /// Follows the local times of a slot's ranges.
@@ -67,7 +69,7 @@ pub(super) struct LocalProgress {
 
 impl LocalProgress {
     pub(super) fn new(marks: LocalMarks) -> Self {
-        Self { outcome: LocalOutcome { marks, undecided: None }, ..Self::default() }
+        Self { outcome: LocalOutcome { marks, ..LocalOutcome::default() }, ..Self::default() }
     }
 
     pub(super) fn begin_range(&mut self, split: &str) {
@@ -75,16 +77,18 @@ impl LocalProgress {
     }
 
     pub(super) fn end_range(&mut self, split: &str) {
+        if self.order.is_undecided || self.order.guessed_column.is_some() {
+            self.outcome.undecided = Some(split.to_owned());
+            self.outcome.guessed_column = self.order.guessed_column;
+        }
+
         let (Some(start_ms), Some(mark)) = (self.order.start_ms, self.order.previous) else { return };
         self.starts.push((split.to_owned(), start_ms));
         self.outcome.marks.insert(split.to_owned(), mark);
-        if self.order.is_undecided {
-            self.outcome.undecided = Some(split.to_owned());
-        }
     }
 
     pub(super) fn finish(self) -> Option<Box<LocalOutcome>> {
-        (!self.starts.is_empty()).then(|| Box::new(self.outcome))
+        (!self.starts.is_empty() || self.outcome.undecided.is_some()).then(|| Box::new(self.outcome))
     }
 }
 
@@ -119,36 +123,33 @@ impl SlotRunner {
 }
 
 /// Moves the `stored` marks past a batch, and raises a problem if the pass of a record was a guess.
-pub(crate) fn accept(
-    source: &Source,
-    results: &[SlotResult],
-    stored: &mut LocalMarks,
-    problems: &ProblemTracker,
-) {
-    let Some((index, zone)) = source.find_local_clock() else {
-        stored.clear();
-        return;
-    };
-
+pub(crate) fn accept(job: &Job, results: &[SlotResult], stored: &mut LocalMarks, problems: &ProblemTracker) {
     let mut outcomes: Vec<_> =
         results.iter().filter_map(|result| Some((result.slot, result.local_times.as_deref()?))).collect();
     outcomes.sort_by_key(|(slot, _)| *slot);
 
-    let mut latest = LocalMarks::new();
-    for (_, outcome) in &outcomes {
-        latest.extend(outcome.marks.clone());
+    let clock = job.source.find_local_clock();
+    if let Some((_, zone)) = &clock {
+        let mut latest = LocalMarks::new();
+        for (_, outcome) in &outcomes {
+            latest.extend(outcome.marks.clone());
+        }
+        update_marks(stored, latest, zone);
+    } else {
+        stored.clear();
     }
-    update_marks(stored, latest, &zone);
 
-    if let Some(split) = outcomes.iter().find_map(|(_, outcome)| outcome.undecided.as_ref()) {
+    let clock_column = clock.map(|(index, _)| index);
+    let guess = outcomes.iter().find_map(|(_, outcome)| {
+        let column = job.source.columns.get(outcome.guessed_column.or(clock_column)?)?;
+        Some((&column.name, outcome.undecided.as_ref()?))
+    });
+    if let Some((column, split)) = guess {
         let message = format!(
-            "column `{}` has times in the hour that repeats when the clocks go back in {}, and the order of the \
-             records does not show which pass they are in, so some may be an hour early; last in {split}",
-            source.columns[index].name,
-            zone.name()
+            "column `{column}` has local times in the hour that repeats when the clocks go back, and the order of the \
+             records does not show which pass they are in, so some may be off by an hour; last in {split}"
         );
-        let remedy = "have the producer write times with their offset, check the results of that hour, and then \
-                      dismiss this problem with `tepui stream dismiss`";
-        problems.raise(AMBIGUOUS_LOCAL_TIMES, &message, remedy);
+        let remedy = "have the producer write times with their offset, and check the results of that hour";
+        problems.raise_until_dismissed(AMBIGUOUS_LOCAL_TIMES, &job.name, &message, remedy);
     }
 }

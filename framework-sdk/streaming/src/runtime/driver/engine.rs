@@ -523,12 +523,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.withholds_rows = self.setup.job.writes_final_rows();
         self.count_kept_records(plan.batch, results, &mut extension.kept_late);
         extension.rewrites_keys = false;
-        local_times::accept(
-            &self.setup.job.source,
-            results,
-            &mut extension.local_marks,
-            self.stalls.problems(),
-        );
+        local_times::accept(&self.setup.job, results, &mut extension.local_marks, self.stalls.problems());
 
         // The last batch is published, so its output is no longer read.
         extension.embedded_output = results.iter().filter_map(SlotResult::find_embedded_output).collect();

@@ -135,6 +135,9 @@ pub(crate) struct TableSummary {
     pub(crate) crc: u32,
     /// The last record has no line break.
     pub(crate) is_unterminated: bool,
+    /// A local time in it occurs twice, and was read as its first occurrence.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_repeated_times: bool,
 }
 
 /// How one join of a slot has used its table.

@@ -12,8 +12,7 @@ use crate::language::value::Value;
 /// The repeated times that a parser has read.
 pub(super) struct LocalTimes {
     /// See [`Source::find_local_clock`].
-    clock_column: usize,
-    zone: Zone,
+    clock: Option<(usize, Zone)>,
     /// For each column, a day since 1970 on which no time is repeated. It spares most records the zone's rules.
     plain_days: Vec<Cell<Option<i64>>>,
     /// The last one of each column, with the column's index.
@@ -22,9 +21,15 @@ pub(super) struct LocalTimes {
 
 impl LocalTimes {
     pub(super) fn new(source: &Source) -> Option<Box<Self>> {
-        let (clock_column, zone) = source.find_local_clock()?;
+        let clock = source.find_local_clock();
+        let mut times = source.columns.iter().filter(|column| column.kind.is_time());
+        let has_zone = |name: &str| source.notation.time_parser(name).zone.is_some_and(|zone| !zone.is_utc());
+        if clock.is_none() && !times.any(|column| has_zone(&column.name)) {
+            return None;
+        }
+
         let plain_days = vec![Cell::new(None); source.columns.len()];
-        Some(Box::new(Self { clock_column, zone, plain_days, repeated: RefCell::default() }))
+        Some(Box::new(Self { clock, plain_days, repeated: RefCell::default() }))
     }
 }
 
@@ -77,31 +82,43 @@ impl FieldParser<'_> {
 impl LocalTimes {
     fn place(&self, row: &mut Row, order: &mut LocalOrder) {
         let repeated = self.repeated.take();
-        let Some(mut clock_ms) = row.event_ms.or_else(|| to_millis(&row.values[self.clock_column])) else {
-            return;
-        };
-
-        // A bad record leaves its notes behind, so each is compared with the row.
-        match repeated.iter().find(|(column, time)| *column == self.clock_column && time.first_ms == clock_ms)
-        {
-            Some((_, time)) => clock_ms = order.place(*time, &self.zone),
-            None => order.pass(clock_ms),
-        }
-        row.event_ms = row.event_ms.and(Some(clock_ms));
+        let clock_ms = self.place_clock(row, &repeated, order);
 
         // The other times of the record, such as the end of a request, take the occurrence that is next to its clock.
         for (column, RepeatedTime { first_ms, shift_ms }) in repeated {
             let value = &mut row.values[column];
-            let is_second = clock_ms.abs_diff(first_ms + shift_ms) < (shift_ms / 2).unsigned_abs();
-            if !is_second || to_millis(value) != Some(first_ms) {
+            let is_near =
+                |ms: i64| clock_ms.is_some_and(|clock| clock.abs_diff(ms) < (shift_ms / 2).unsigned_abs());
+            if to_millis(value) != Some(first_ms) || is_near(first_ms) {
                 continue;
             }
+
             match value {
+                _ if !is_near(first_ms + shift_ms) => order.guessed_column = Some(column),
                 Value::Time(ms) => *ms += shift_ms,
                 Value::TimeMicros(micros) => *micros += shift_ms * 1000,
                 _ => {}
             }
         }
+    }
+
+    /// Returns the instant by which the row is ordered, if it has one, and corrects its event time.
+    fn place_clock(
+        &self,
+        row: &mut Row,
+        repeated: &[(usize, RepeatedTime)],
+        order: &mut LocalOrder,
+    ) -> Option<i64> {
+        let (clock_column, zone) = self.clock.as_ref()?;
+        let mut clock_ms = row.event_ms.or_else(|| to_millis(&row.values[*clock_column]))?;
+
+        // A bad record leaves its notes behind, so each is compared with the row.
+        match repeated.iter().find(|(column, time)| column == clock_column && time.first_ms == clock_ms) {
+            Some((_, time)) => clock_ms = order.place(*time, zone),
+            None => order.pass(clock_ms),
+        }
+        row.event_ms = row.event_ms.and(Some(clock_ms));
+        Some(clock_ms)
     }
 }
 

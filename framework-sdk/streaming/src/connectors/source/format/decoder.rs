@@ -134,6 +134,11 @@ impl<'a> RecordDecoder<'a> {
         self.spare = values;
     }
 
+    /// See [`FieldParser::has_repeated_times`].
+    pub(crate) fn has_repeated_times(&self) -> bool {
+        self.parser.has_repeated_times()
+    }
+
     /// See [`FieldParser::place_row`].
     #[inline]
     pub(crate) fn place_row(&self, row: &mut Row, order: &mut LocalOrder) {

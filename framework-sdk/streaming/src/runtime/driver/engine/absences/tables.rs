@@ -7,6 +7,7 @@ use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{SlotAbsences, TableHistory, TableUsage};
 
 const INCOMPLETE: ProblemKind = ProblemKind("lookup_incomplete");
+const AMBIGUOUS_TIMES: ProblemKind = ProblemKind("lookup_ambiguous_times");
 const DIVERGED: ProblemKind = ProblemKind("lookup_diverged");
 const UNMATCHED: ProblemKind = ProblemKind("lookup_unmatched");
 
@@ -36,6 +37,11 @@ pub(super) fn judge(
 
     for (name, usage) in reports.iter().flat_map(|report| &report.tables) {
         let table = tables.entry(name.clone()).or_default();
+        // Each version is reported once, so that a dismissal lasts.
+        if usage.summary.has_repeated_times && usage.summary != table.last.summary {
+            report_repeated_times(&job.name, name, problems);
+        }
+
         add_usage(table, *usage, now_ms);
         if let Some((usual, percent)) = judge_version(table) {
             let message = format!(
@@ -51,6 +57,9 @@ pub(super) fn judge(
     }
     if tables.values().all(|table| table.usual_percent.is_none()) {
         problems.clear(UNMATCHED);
+    }
+    if !tables.values().any(|table| table.last.summary.has_repeated_times) {
+        problems.clear(AMBIGUOUS_TIMES);
     }
 
     let incomplete = tables.iter().find(|(_, table)| table.last.outdated_ms >= Some(UPDATE_TIMEOUT_MS));
@@ -73,6 +82,18 @@ pub(super) fn judge(
         message.as_deref(),
         "put the same file on every agent, or upload it with `tepui stream submit --file`",
     );
+}
+
+fn report_repeated_times(job: &str, table: &str, problems: &ProblemTracker) {
+    let message = format!(
+        "lookup table `{table}` has local times in the hour that repeats when the clocks go back; they are read as \
+         their first occurrence, so some may be an hour early"
+    );
+    let remedy = format!(
+        "write them with their offset, or accept that with `tepui stream dismiss {job} {}`",
+        AMBIGUOUS_TIMES.0
+    );
+    problems.raise(AMBIGUOUS_TIMES, &message, &remedy);
 }
 
 fn add_usage(table: &mut TableHistory, usage: TableUsage, now_ms: i64) {

@@ -166,6 +166,37 @@ async fn a_guessed_hour_is_a_problem() {
 }
 
 #[tokio::test]
+async fn a_repeated_time_that_the_order_does_not_cover_is_a_problem() {
+    let columns =
+        "source.columns = [{ name = 't', type = 'time' }, { name = 'u', type = 'time', zone = 'CET' }]";
+    for (keys, record, is_guess) in [
+        ("", "2024-10-28T00:00:00Z,2024-10-27 02:30", true),
+        ("", "2024-10-28T00:00:00Z,2024-10-27 02:30+02:00", false),
+        ("zone = 'CET'", "2024-10-28T00:00:00Z,2024-10-27 02:30", true),
+        ("zone = 'CET'", "2024-10-27T01:31:00Z,2024-10-27 02:30", false),
+    ] {
+        let fixture = Fixture::with_input(&format!("t,u\n{record}\n"));
+        fixture.finish(&[TIMES, columns, keys]).await.unwrap();
+        assert_eq!(fixture.has_problem("ambiguous_local_times").await, is_guess, "{keys}: {record}");
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_time_in_a_lookup_table_is_a_problem_until_it_has_an_offset() {
+    let table = "tables = { d = { path = 'd.csv', key = 'id', settle_time = '0s', columns = [\
+                 { name = 't', type = 'time', zone = 'Europe/Berlin' }] } }";
+    let changes = [ENDLESS, table, &sql("SELECT d.t FROM source JOIN d ON n = d.id")];
+    let fixture = Fixture::new();
+    for (batch, offset) in [(1, ""), (2, "+01:00")] {
+        fs::write(fixture.dir.path().join("d.csv"), format!("id,t\n2,2024-10-27 02:30{offset}\n")).unwrap();
+        fs::write(fixture.dir.path().join(format!("in/b{batch}.csv")), format!("n\n{batch}\n")).unwrap();
+        fixture.run_until(&changes, Point::Published, batch).await;
+        assert_eq!(fixture.has_problem("lookup_ambiguous_times").await, offset.is_empty());
+    }
+    assert_eq!(fixture.output("out"), "t 2024-10-27T00:30:00Z t 2024-10-27T01:30:00Z");
+}
+
+#[tokio::test]
 async fn aggregates_and_parquet_keep_a_declared_scale() {
     for (statement, expected) in [
         ("SELECT sum(x) a, avg(x) b, min(x) c FROM source", "a,b,c 0.00012343,0.00004114333333,-0.00000001"),
