@@ -61,7 +61,7 @@ impl SplitEnumerator {
         }?;
 
         if let Self::Files(Some(files)) = self {
-            files.report_slow_rename(stalls.problems());
+            files.report_objects(stalls.problems());
         }
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)

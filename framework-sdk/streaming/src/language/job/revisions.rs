@@ -38,7 +38,9 @@ impl Revisions {
     }
 
     pub(crate) fn insert(&mut self, batch: u64, generation: u64) {
-        self.0.insert(batch, generation);
+        // One driver may revise a batch several times.
+        let next = self.0.get(&batch).map_or(0, |revision| revision + 1);
+        self.0.insert(batch, generation.max(next));
         if self.0.len() > MAX_REVISIONS {
             self.0.pop_first();
         }
@@ -69,6 +71,15 @@ impl Revisions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_revision_of_a_batch_has_its_own_names() {
+        let mut revisions = Revisions::default();
+        for (generation, suffix) in [(7, "-g7"), (7, "-g8"), (8, "-g9"), (12, "-g12")] {
+            revisions.insert(5, generation);
+            assert_eq!(revisions.suffix(5), suffix);
+        }
+    }
 
     #[test]
     fn only_earlier_revisions_of_a_revised_batch_are_superseded() {

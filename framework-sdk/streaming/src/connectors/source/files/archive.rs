@@ -13,12 +13,15 @@ use crate::connectors::source::error::SourceError;
 use crate::language::job::Directory;
 use crate::storage::backends::bucket::StorageTier;
 use crate::storage::position::Range;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 
 /// Intelligent-Tiering archives no younger object.
 const MIN_AUTOMATIC_AGE: Duration = Duration::from_secs(90 * 86_400);
 /// Together, these bound the requests that look for restored objects.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RECHECKS: usize = 20;
+
+const OBJECTS_ARCHIVED: ProblemKind = ProblemKind("objects_archived");
 
 struct ArchivedObject {
     id: u64,
@@ -45,6 +48,14 @@ impl ArchivedObjects {
     /// Returns the note for the job's status.
     pub(super) fn describe(&self) -> Option<String> {
         (!self.objects.is_empty()).then(|| format!("skipped archived objects: {}", self.list_names()))
+    }
+
+    pub(super) fn report(&self, problems: &ProblemTracker) {
+        problems.set(
+            OBJECTS_ARCHIVED,
+            self.describe().as_deref(),
+            "restore them, or remove them from `source.path`",
+        );
     }
 
     fn list_names(&self) -> String {

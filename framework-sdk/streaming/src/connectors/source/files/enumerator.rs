@@ -65,6 +65,7 @@ struct FileScan {
 
 /// Split enumerator for one directory.
 pub(crate) struct FileEnumerator {
+    job: String,
     source: Source,
     dir: Directory,
     /// The job's sink and checkpoint directories.
@@ -103,6 +104,7 @@ pub(crate) struct FileEnumerator {
 impl FileEnumerator {
     pub(crate) fn new(job: &Job, dir: &Directory) -> Self {
         Self {
+            job: job.name.clone(),
             source: job.source.clone(),
             dir: dir.clone(),
             outputs: [job.sink.path.clone(), job.checkpoint.path.clone()],
@@ -177,13 +179,15 @@ impl FileEnumerator {
         self.skipped.count + self.archived.count()
     }
 
-    pub(crate) fn report_slow_rename(&mut self, problems: &ProblemTracker) {
+    pub(crate) fn report_objects(&mut self, problems: &ProblemTracker) {
+        self.archived.report(problems);
+
         let Some((old, new)) = self.slow_rename.take() else { return };
         let message =
             format!("{old} seems to have been renamed to {new}, and the job has read it under both names");
-        let remedy = "upload objects under their final names or under names that start with `_`; correct the output, \
-                      and dismiss this problem";
-        problems.raise(OBJECT_READ_TWICE, &message, remedy);
+        let remedy = "unless they are two objects with equal content, correct the output, and upload objects under \
+                      their final names or under names that start with `_`";
+        problems.raise_until_dismissed(OBJECT_READ_TWICE, &self.job, &message, remedy);
     }
 
     /// Returns the number of input files in whole thousands, so that a change is rarely worth a write.

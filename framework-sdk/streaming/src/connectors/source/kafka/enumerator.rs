@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use tepui_std_ext::clock::unix_time_ms;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::backlog::{self, PartitionBacklog};
@@ -22,6 +22,7 @@ use crate::language::job::{Begin, Job, KafkaTopic, OnGap};
 use crate::storage::position::Position;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{PartitionEpochs, Plan};
+use crate::storage::stall::{StallReason, StallTracker};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Assumed message size in bytes, until one has been measured.
@@ -32,16 +33,18 @@ const MAX_DENSE_OFFSETS: u64 = 3;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader that has just responded is not replaced uncleanly within this time, so a quick batch needs no second check.
 const EPOCH_VALIDITY: Duration = Duration::from_secs(1);
-const PLAN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const PLAN_CHECK_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A leader that is outdated for this long has been restored from a snapshot.
+const STALE_LEADER_TIMEOUT: Duration = Duration::from_secs(300);
 
 const MESSAGES_DELETED: ProblemKind = ProblemKind("messages_deleted");
 const PARTITION_TRUNCATED: ProblemKind = ProblemKind("partition_truncated");
 
 /// Reports `offsets` that a job with `on_gap = "skip"` has lost.
-pub(crate) fn report_gap(problems: &ProblemTracker, offsets: &str) {
+pub(crate) fn report_gap(problems: &ProblemTracker, job: &str, offsets: &str) {
     let message = format!("Kafka deleted {offsets} before the job read them");
-    let remedy = "raise the topic's retention or give the job more executors, and dismiss this problem";
-    problems.raise(MESSAGES_DELETED, &message, remedy);
+    let remedy = "raise the topic's retention or give the job more executors";
+    problems.raise_until_dismissed(MESSAGES_DELETED, job, &message, remedy);
 }
 
 /// What a scan has found besides input. It counts once the scan is planned.
@@ -77,6 +80,7 @@ pub(crate) struct KafkaEnumerator {
     epochs: PartitionEpochs,
     /// When the planned offsets were last known to be valid.
     verified_at: Option<Instant>,
+    stale_since: Option<Instant>,
     findings: Option<ScanFindings>,
     aligner: Option<PartitionAligner>,
     /// Started by the first commit, if the job has a `mirror_group`.
@@ -100,6 +104,7 @@ impl KafkaEnumerator {
             end: if job.source.finite { InputEnd::Pending } else { InputEnd::Never },
             epochs: PartitionEpochs::new(),
             verified_at: None,
+            stale_since: None,
             findings: None,
             aligner: PartitionAligner::new(job),
             mirror: None,
@@ -122,14 +127,19 @@ impl KafkaEnumerator {
     pub(crate) fn accept_scan(&mut self, problems: &ProblemTracker) -> &PartitionEpochs {
         let Some(findings) = self.findings.take() else { return &self.epochs };
         if !findings.gaps.is_empty() {
-            report_gap(problems, &findings.gaps.join(", "));
+            report_gap(problems, &self.job, &findings.gaps.join(", "));
         }
         if !findings.truncations.is_empty() {
             let each =
                 findings.truncations.iter().map(|found| format!("{}: {}", found.partition, found.detail));
-            let remedy = "the output keeps the lost messages that were read; compare it with the producers' data, \
-                          and dismiss this problem";
-            problems.raise(PARTITION_TRUNCATED, &each.collect::<Vec<_>>().join("; "), remedy);
+            let remedy =
+                "the output keeps the lost messages that were read; compare it with the producers' data";
+            problems.raise_until_dismissed(
+                PARTITION_TRUNCATED,
+                &self.job,
+                &each.collect::<Vec<_>>().join("; "),
+                remedy,
+            );
         }
 
         self.verified_at = Some(findings.started_at);
@@ -137,9 +147,14 @@ impl KafkaEnumerator {
         &self.epochs
     }
 
-    /// Returns whether the ranges of `plan` are known to name other messages by now. If the brokers do not respond,
-    /// the next scan finds a truncation.
-    pub(crate) async fn is_truncated(&mut self, plan: &Plan, has_failed: bool) -> bool {
+    /// Returns whether the ranges of `plan` may name other messages by now. It waits for the brokers, unless the batch
+    /// `has_failed`, because a commit of such ranges would repeat messages after the rewind.
+    pub(crate) async fn is_truncated(
+        &mut self,
+        plan: &Plan,
+        has_failed: bool,
+        stalls: &StallTracker,
+    ) -> bool {
         let is_suspect =
             has_failed || self.findings.as_ref().is_some_and(|found| !found.truncations.is_empty());
         let is_fresh = self.verified_at.is_some_and(|at| at.elapsed() < EPOCH_VALIDITY);
@@ -147,19 +162,29 @@ impl KafkaEnumerator {
             return false;
         }
 
-        let started_at = Instant::now();
-        let checking = async {
-            let (_, _, current) = self.fetch_offsets().await?;
-            self.check_epochs(&current).await
-        };
-        let Ok(Ok(check)) = timeout(PLAN_CHECK_TIMEOUT, Box::pin(checking)).await else {
+        stalls.begin(StallReason::Source);
+        let is_truncated = loop {
+            match Box::pin(self.check_plan(plan)).await {
+                Ok(is_truncated) => break is_truncated,
+                // The slots or the next scan report it.
+                Err(fault) if has_failed || !fault.transient => break false,
+                Err(fault) => stalls.set(StallReason::Source, Some(&fault.to_string())),
+            }
             self.connection = None;
-            return false;
+            sleep(PLAN_CHECK_RETRY_DELAY).await;
         };
+        stalls.set(StallReason::Source, None);
+        is_truncated
+    }
+
+    async fn check_plan(&mut self, plan: &Plan) -> Result<bool, KafkaFault> {
+        let started_at = Instant::now();
+        let (_, _, current) = self.fetch_offsets().await?;
+        let check = self.check_epochs(&current).await?;
 
         self.verified_at = Some(started_at);
         let mut ranges = plan.slots.iter().flatten();
-        ranges.any(|range| check.shared_ends.get(&range.file).is_some_and(|end| *end < range.end))
+        Ok(ranges.any(|range| check.shared_ends.get(&range.file).is_some_and(|end| *end < range.end)))
     }
 
     /// Reads `partitions` after the others. If there are any, the first scan from `retry_at` on must be committed.
@@ -241,10 +266,12 @@ impl KafkaEnumerator {
         // These follow the lookup, so that a consumer that still runs cannot have committed beyond them.
         let started_at = Instant::now();
         let (source, mut offsets, current) = self.fetch_offsets().await?;
-        if let Some(reason) = describe_stale_leader(&self.topic.topic, &self.epochs, &current) {
+        let staleness = describe_stale_leader(&self.topic.topic, &self.epochs, &current);
+        self.stale_since = staleness.is_some().then(|| self.stale_since.unwrap_or(started_at));
+        if self.stale_since.is_some_and(|since| since.elapsed() < STALE_LEADER_TIMEOUT) {
             self.connection = None;
             self.watcher.reset();
-            return Ok(Scan { source: Some(source), stall_reason: Some(reason), ..Scan::default() });
+            return Ok(Scan { source: Some(source), stall_reason: staleness, ..Scan::default() });
         }
 
         let check = self.check_epochs(&current).await?;

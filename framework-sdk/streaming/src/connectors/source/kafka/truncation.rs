@@ -31,8 +31,7 @@ struct EpochEnd {
     offset: u64,
 }
 
-/// Returns what the job waits for if a leader is older than one that it has seen. Such a broker lacks messages, but
-/// nothing is lost.
+/// Returns what the job waits for if a leader is older than one that it has seen. It may be a deposed one.
 pub(super) fn describe_stale_leader(
     topic: &str,
     known: &PartitionEpochs,
@@ -42,8 +41,8 @@ pub(super) fn describe_stale_leader(
         let name = partition_name(topic, *partition);
         let seen = known.get(&name).filter(|seen| seen.epoch > *epoch)?.epoch;
         Some(format!(
-            "kafka: {name} has leader epoch {epoch}, but the job has seen {seen}; if the cluster was restored or \
-             replaced, start a new job"
+            "kafka: {name} has leader epoch {epoch}, but the job has seen {seen}; if that lasts, it counts as a \
+             truncation"
         ))
     })
 }
@@ -59,9 +58,9 @@ pub(super) async fn check_epochs(
     let mut former = Epochs::new();
     for (&partition, &epoch) in current {
         let seen = known.get(&partition_name(topic, partition));
-        if seen.is_none_or(|seen| seen.epoch < epoch) {
+        if seen.is_none_or(|seen| seen.epoch != epoch) {
             preceding.insert(partition, epoch - 1);
-            former.extend(seen.map(|seen| (partition, seen.epoch)));
+            former.extend(seen.filter(|seen| seen.epoch < epoch).map(|seen| (partition, seen.epoch)));
         }
     }
 
@@ -72,7 +71,10 @@ pub(super) async fn check_epochs(
         let name = partition_name(topic, partition);
         let start = starts.get(&partition).map(|end| end.offset);
         let seen = check.epochs.insert(name.clone(), LeaderEpoch { epoch: before + 1, start });
-        if let Some((seen, end)) = seen.zip(ends.get(&partition)) {
+        if let Some(seen) = seen.filter(|seen| seen.epoch > before) {
+            // A restored log has nothing of the seen epoch, and its own epoch has other messages.
+            check.shared_ends.insert(name, seen.start.min(start).unwrap_or(0));
+        } else if let Some((seen, end)) = seen.zip(ends.get(&partition)) {
             check.shared_ends.insert(name, find_shared_end(kafka, topic, partition, seen, end).await?);
         }
     }
@@ -186,6 +188,15 @@ mod tests {
         let is_stale =
             |epoch| describe_stale_leader("t", &known, &Epochs::from([(0, epoch), (1, 0)])).is_some();
         assert_eq!([1, 2, 3].map(is_stale), [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn a_log_that_is_back_in_its_first_epoch_shares_nothing() {
+        let broker = Broker::fake().await;
+        let known = PartitionEpochs::from([("t-0".to_owned(), LeaderEpoch { epoch: 2, start: Some(5) })]);
+        let check =
+            check_epochs(&broker.connect().await, "t", &known, &Epochs::from([(0, 0)])).await.unwrap();
+        assert_eq!((check.shared_ends["t-0"], check.epochs["t-0"].epoch), (0, 0));
     }
 
     #[tokio::test]

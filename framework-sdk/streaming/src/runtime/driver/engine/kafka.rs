@@ -32,7 +32,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) fn report_deleted_offsets(&self, results: &[SlotResult]) {
         let deleted: u64 = results.iter().map(|result| result.deleted).sum();
         if deleted > 0 {
-            report_gap(self.stalls.problems(), &format!("{deleted} planned offsets"));
+            report_gap(self.stalls.problems(), &self.setup.job.name, &format!("{deleted} planned offsets"));
         }
     }
 

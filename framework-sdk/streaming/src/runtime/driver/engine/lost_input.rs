@@ -21,7 +21,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         has_failed: bool,
     ) -> Result<bool, EngineError> {
         if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator {
-            return Ok(Box::pin(kafka.is_truncated(plan, has_failed)).await);
+            return Ok(Box::pin(kafka.is_truncated(plan, has_failed, &self.stalls)).await);
         }
 
         match &self.setup.job.source.input {

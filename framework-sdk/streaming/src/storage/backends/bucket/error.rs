@@ -116,6 +116,8 @@ impl Rejection {
         match (self.status.as_u16(), self.document.code.as_str()) {
             (_, code) if TRANSIENT_CODES.contains(&code) => ErrorClass::Outage,
             (_, code) if PERMANENT_CODES.contains(&code) => ErrorClass::Permanent,
+            // This may be the maintenance page of a proxy.
+            (301 | 405 | 501, "") => ErrorClass::Denial,
             (301 | 405 | 411 | 413 | 414 | 501, _) => ErrorClass::Permanent,
             // Without a code, this is a proxy that has no backend.
             (404, "") | (408 | 409 | 429 | 499, _) => ErrorClass::Outage,
@@ -149,6 +151,12 @@ impl BucketError {
     /// Any other 404 is a missing bucket, or a proxy without a backend.
     pub(super) fn is_missing_key(&self) -> bool {
         self.code() == "NoSuchKey"
+    }
+
+    /// Returns whether the server lacks an optional operation.
+    pub(super) fn is_unsupported(&self) -> bool {
+        self.classify() == ErrorClass::Permanent
+            || matches!(self.status(), Some(StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED))
     }
 
     pub(super) fn is_archived(&self) -> bool {

@@ -16,7 +16,7 @@ use quick_xml::escape::escape;
 use reqwest::{Method, Response, StatusCode};
 
 use super::credentials::{CredentialCache, sign};
-use super::error::{BucketError, ErrorClass, ErrorDocument, Rejection};
+use super::error::{BucketError, ErrorDocument, Rejection};
 use super::expiration::ExpirationMonitor;
 use super::transfer::{RESPONSE_TIMEOUT, Request, Transport, find_header, read_body, read_text};
 use crate::language::job::BucketConfig;
@@ -153,7 +153,7 @@ impl S3Client {
             .with_body(body);
         match self.fetch_document(request).await {
             // The server has no bulk deletion.
-            Err(error) if error.classify() == ErrorClass::Permanent => {}
+            Err(error) if error.is_unsupported() => {}
             deleted => return deleted.map(drop),
         }
 

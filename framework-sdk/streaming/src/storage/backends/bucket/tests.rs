@@ -67,6 +67,7 @@ fn a_large_object_repeats_only_what_has_failed() {
         ("POST /b/k?uploadId", 1, 409, "ConditionalRequestConflict", 4),
         ("POST /b/k?uploadId", 9, 501, "NotImplemented", 2),
         ("POST /b/k?uploads", 9, 501, "NotImplemented", 0),
+        ("POST /b/k?uploads", 9, 405, "", 0),
     ] {
         let (mock, bucket) = start();
         mock.fail(pattern, count, status, code);
@@ -170,4 +171,21 @@ fn a_driver_reports_a_rule_that_expires_its_checkpoint() {
 
     bucket.put(&path("state/a"), b"v").unwrap();
     assert!(stalls.problems().list()[0].to_string().contains("expiration rule `r`"));
+}
+
+#[test]
+fn the_maintenance_page_of_a_proxy_is_not_final() {
+    let (mock, bucket) = start();
+    mock.reply("PUT", 3, 405, "<html>");
+    bucket.put(&path("k"), b"v").unwrap();
+    assert_eq!(mock.state().objects["k"], "v");
+}
+
+#[test]
+fn a_streamed_upload_survives_the_loss_of_its_last_response() {
+    let (mock, bucket) = start();
+    mock.state().applies_overridden = true;
+    mock.fail("POST /b/k?uploadId", 1, 500, "InternalError");
+    bucket.upload(&path("k"), |out| out.write_all(b"v")).unwrap();
+    assert_eq!(mock.state().objects["k"], "v");
 }

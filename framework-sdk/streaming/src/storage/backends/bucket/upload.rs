@@ -107,7 +107,7 @@ impl Bucket {
         Ok(None)
     }
 
-    /// Stores what `fill` writes, unless that fails, with one part in memory.
+    /// Stores what `fill` writes under a new name, unless that fails, with one part in memory.
     pub(crate) fn upload(
         &self,
         path: &Path,
@@ -117,8 +117,17 @@ impl Bucket {
         fill(&mut writer)?;
 
         let PartWriter { mut upload, buffer } = writer;
+        let size = (upload.etags.len() * STREAMED_PART_BYTES + buffer.len()) as u64;
         upload.send_part(buffer.into())?;
-        upload.complete(WriteCondition::Always).map(drop)
+        match upload.complete(WriteCondition::Always) {
+            // The response to an earlier attempt was lost.
+            Err(error)
+                if error.kind() == ErrorKind::ConnectionAborted && self.find_size(path)? == Some(size) =>
+            {
+                Ok(())
+            }
+            completed => completed.map(drop),
+        }
     }
 
     /// Aborts the unfinished uploads whose keys start with that of `prefix`, and whose file names are `abandoned`.
@@ -164,7 +173,10 @@ impl<'a> MultipartUpload<'a> {
     fn start(bucket: &'a Bucket, path: &'a Path) -> io::Result<Self> {
         let body = bucket.with_retries(path, async |client, key| {
             let request = client.build_request(Method::POST, &key, "?uploads");
-            client.fetch_document(client.add_encryption(request)).await
+            match client.fetch_document(client.add_encryption(request)).await {
+                Err(error) if error.is_unsupported() && error.code().is_empty() => Ok(String::new()),
+                body => body,
+            }
         })?;
 
         let StartedUpload { upload_id: id } = quick_xml::de::from_str(&body)

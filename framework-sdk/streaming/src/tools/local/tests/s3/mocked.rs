@@ -99,6 +99,9 @@ fn a_restored_object_is_read_once_and_may_be_archived_again() {
         let mut files = source.enumerate("skip");
         assert_eq!(scan(&mut files, 0), "ac");
         assert_eq!(files.notes(), ["skipped archived objects: b.csv"]);
+        let problems = ProblemTracker::default();
+        files.report_objects(&problems);
+        assert!(problems.list()[0].to_string().contains("b.csv"));
 
         source.mock.state().archived.clear();
         assert_eq!(scan(&mut files, 1), "b");
@@ -106,6 +109,8 @@ fn a_restored_object_is_read_once_and_may_be_archived_again() {
         source.archive("b");
         assert_eq!(scan(&mut files, 2), "");
         assert_eq!(files.skipped_files(), 0);
+        files.report_objects(&problems);
+        assert!(problems.list().is_empty());
     }
 }
 
@@ -130,7 +135,7 @@ fn an_object_that_is_read_under_two_names_is_a_problem_once_one_is_gone() {
     for (deleted, count) in [("in/b.csv", 0), ("in/a.csv", 1)] {
         source.mock.state().objects.remove(deleted);
         scan(&mut files, 5);
-        files.report_slow_rename(&problems);
+        files.report_objects(&problems);
         assert_eq!(problems.list().len(), count);
     }
     assert!(problems.list()[0].to_string().contains("a.csv seems to have been renamed to d.csv"));
