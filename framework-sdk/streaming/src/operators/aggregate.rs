@@ -238,15 +238,13 @@ impl Aggregator {
         self.precise_time.map_or(time, |precise| time.div_euclid(precise.ticks_per_ms))
     }
 
-    /// Returns the time to pass to [`Self::observe`]. A record from a fast clock counts as of the wall clock, where it
-    /// would otherwise make its key start again from zero.
+    /// Returns the time from which a record keeps its key alive. One from a fast clock does so from the job's clock
+    /// on, where it would otherwise make its key start again from zero.
     #[inline]
-    pub(crate) fn limit_to_clock(&self, time: i64, time_ms: i64, clock_ms: Option<i64>) -> i64 {
+    fn limit_to_clock(&self, event_ms: i64, clock_ms: Option<i64>) -> i64 {
         match (self.max_ahead_ms, clock_ms) {
-            (Some(ahead_ms), Some(clock_ms)) if time_ms >= clock_ms.saturating_add(ahead_ms) => {
-                clock_ms.saturating_mul(self.precise_time.map_or(1, |precise| precise.ticks_per_ms))
-            }
-            _ => time,
+            (Some(ahead_ms), Some(clock_ms)) if event_ms >= clock_ms.saturating_add(ahead_ms) => clock_ms,
+            _ => event_ms,
         }
     }
 
@@ -371,6 +369,7 @@ impl Aggregator {
             }
             _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => false,
             Windows::Global | Windows::Sessions { .. } => {
+                let event_ms = self.limit_to_clock(event_ms, groups.clock_ms);
                 let active_ms = watermark_ms.map_or(event_ms, |at| at.max(event_ms));
                 let start_ms = if self.has_sessions() { active_ms } else { 0 };
                 groups.add(iter::once(start_ms), keys, inputs, row, time)?

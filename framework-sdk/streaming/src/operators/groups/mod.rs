@@ -57,6 +57,8 @@ pub(crate) struct GroupTable {
     /// The packed key of the row being added.
     row_key: Vec<u8>,
     pub(super) recent_start: RecentStart,
+    /// The job's clock for the rows being added.
+    pub(super) clock_ms: Option<i64>,
 }
 
 impl Default for GroupTable {
@@ -79,7 +81,12 @@ impl GroupTable {
             earliest_ms: i64::MAX,
             row_key: Vec::new(),
             recent_start: RecentStart::default(),
+            clock_ms: None,
         }
+    }
+
+    pub(crate) fn with_clock(self, clock_ms: Option<i64>) -> Self {
+        Self { clock_ms, ..self }
     }
 
     pub(crate) fn layout(&self) -> &GroupLayout {

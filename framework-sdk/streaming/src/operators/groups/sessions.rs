@@ -68,7 +68,7 @@ impl GroupTable {
     }
 
     /// Replaces updated sessions by the current session of each of their keys. That is the latest one, except that one
-    /// which starts after `confirmed_ms` may be an outlier's, and counts only when it is updated.
+    /// which starts after `confirmed_ms` may be an outlier's, and counts only if no other is updated.
     pub(super) fn select_current_sessions(&self, ids: &mut Vec<GroupId>, confirmed_ms: i64) {
         let mut has_unconfirmed = false;
         for id in ids.iter_mut() {
@@ -80,7 +80,7 @@ impl GroupTable {
         if has_unconfirmed {
             ids.sort_unstable_by_key(|id| {
                 let (start_ms, key) = self.records.identity(*id);
-                (key, Reverse(start_ms))
+                (key, start_ms > confirmed_ms, Reverse(start_ms))
             });
             ids.dedup_by_key(|id| self.records.identity(*id).1);
         }

@@ -5,12 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::WatermarkPolicy;
 use super::tracker::BatchContext;
+use super::{MAX_CLOCK_SKEW_MS, WatermarkPolicy};
 
 /// Number of a producer's last records that decide its time.
 pub(super) const RECENT_RECORDS: usize = 16;
-const MAJORITY: usize = RECENT_RECORDS / 2 + 1;
+pub(super) const MAJORITY: usize = RECENT_RECORDS / 2 + 1;
 /// With fewer steps between records, their median could be that of an outlier.
 const MIN_STEPS: usize = 3;
 /// An ordinary step is at most this multiple of the median one.
@@ -28,6 +28,9 @@ pub(super) struct TimeEstimate {
     /// Since when a slow clock has outvoted records that agree with the wall clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     outvoted_at: Option<i64>,
+    /// Since when most records have been far ahead of the wall clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ahead_at: Option<i64>,
 }
 
 impl TimeEstimate {
@@ -43,9 +46,13 @@ impl TimeEstimate {
         let ceiling_ms = policy.find_ceiling(batch.clock_ms);
         let plausible = &sorted[..sorted.partition_point(|time| *time <= ceiling_ms)];
 
-        // A producer with a fast clock has come as far as the wall clock, unless its records have waited in a backlog.
-        let voters = if batch.has_backlog { plausible } else { &sorted };
-        let majority_ms = voters.iter().nth_back(MAJORITY - 1).map(|time| ceiling_ms.min(*time));
+        let is_ahead = find_majority(&sorted) > Some(ceiling_ms.saturating_add(MAX_CLOCK_SKEW_MS));
+        self.ahead_at = is_ahead.then(|| self.ahead_at.unwrap_or(batch.running_ms));
+
+        // A producer with a fast clock has come as far as the wall clock. That is not so for a burst, or for a backlog.
+        let is_burst = is_ahead && !self.stays_ahead(policy, batch);
+        let voters = if batch.has_backlog || is_burst { plausible } else { &sorted };
+        let majority_ms = find_majority(voters).map(|time| time.min(ceiling_ms));
 
         let start_ms = self.find_start(plausible, policy, batch).max(majority_ms);
         let step_ms = self.find_ordinary_step(plausible).max(policy.delay_ms);
@@ -61,6 +68,11 @@ impl TimeEstimate {
             self.confirmed_ms = time_ms;
             self.advanced_at = running_ms;
         }
+    }
+
+    /// Returns whether most records have been far ahead of the wall clock for `max_idle`.
+    pub(super) fn stays_ahead(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        self.ahead_at.is_some_and(|at| batch.running_ms - at >= policy.idle_ms)
     }
 
     /// Returns the latest unconfirmed time up to `limit_ms`.
@@ -113,6 +125,13 @@ impl TimeEstimate {
             self.confirm(witnessed_ms, batch.running_ms);
         }
     }
+}
+
+/// Returns the latest time that a majority of the last [`RECENT_RECORDS`] have reached.
+pub(super) fn find_majority(times_ms: &[i64]) -> Option<i64> {
+    let mut sorted = times_ms.to_vec();
+    sorted.sort_unstable();
+    sorted.into_iter().nth_back(MAJORITY - 1)
 }
 
 /// Appends times, and keeps the last [`RECENT_RECORDS`].

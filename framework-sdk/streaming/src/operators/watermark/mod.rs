@@ -5,12 +5,14 @@
 //! ```text
 //! recorder.rs   the last event times of each producer in a slot
 //! estimate.rs   the time that such records confirm, without outliers
+//! claims.rs     unconfirmed times that no later record has contradicted
 //! tracker.rs    the active producers, and which of them holds the watermark
 //! ```
 //!
 //! The tracker is committed with each batch, and every clock reading is stored with the plan. So all attempts at a
 //! batch end with the same watermark.
 
+mod claims;
 mod estimate;
 mod recorder;
 #[cfg(test)]
@@ -47,7 +49,7 @@ pub(crate) struct WatermarkPolicy {
     interval_ms: i64,
     /// How long a silent producer holds the watermark.
     idle_ms: i64,
-    /// The wait for the companions of a new producer, for a new file to grow, and for a jump to be contradicted.
+    /// The wait for the companions of a new producer, and for a new file to grow.
     grace_ms: i64,
     max_lag_ms: i64,
 }

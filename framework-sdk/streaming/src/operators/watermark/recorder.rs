@@ -1,4 +1,4 @@
-//! Time recorder: collects the last event times of each producer in a slot, at the cost of one store per record.
+//! Time recorder: collects the last event times of each producer in a slot, at the cost of two stores per record.
 
 use std::collections::BTreeMap;
 
@@ -20,27 +20,52 @@ pub(crate) struct RecentTimes {
     pub(crate) counted_ms: Vec<i64>,
     /// That of the last record, even if it was.
     pub(crate) last_ms: Option<i64>,
+    /// Those of all records, if too few have counted to show the producer's time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) seen_ms: Vec<i64>,
 }
 
 impl RecentTimes {
     /// Stands in for the report of an older executor, which has only the latest time.
     pub(crate) fn from_latest(split: &str, latest_ms: i64) -> Self {
         let counted_ms = vec![latest_ms; RECENT_RECORDS];
-        Self { split: split.to_owned(), sender: None, counted_ms, last_ms: Some(latest_ms) }
+        Self { split: split.to_owned(), counted_ms, last_ms: Some(latest_ms), ..Self::default() }
     }
 
     pub(super) fn append(&mut self, later: &Self) {
         append_recent(&mut self.counted_ms, &later.counted_ms);
+        append_recent(&mut self.seen_ms, &later.seen_ms);
         self.last_ms = later.last_ms.or(self.last_ms);
+    }
+}
+
+/// The last times of a sequence.
+#[derive(Default)]
+struct TimeRing {
+    times_ms: [i64; RECENT_RECORDS],
+    pushed: usize,
+}
+
+impl TimeRing {
+    #[inline]
+    fn push(&mut self, time_ms: i64) {
+        self.times_ms[self.pushed % RECENT_RECORDS] = time_ms;
+        self.pushed += 1;
+    }
+
+    fn take(&mut self) -> Vec<i64> {
+        let pushed = std::mem::take(&mut self.pushed);
+        (pushed.saturating_sub(RECENT_RECORDS)..pushed)
+            .map(|number| self.times_ms[number % RECENT_RECORDS])
+            .collect()
     }
 }
 
 /// Records *runs*: consecutive records of one producer.
 #[derive(Default)]
 pub(crate) struct TimeRecorder {
-    ring: [i64; RECENT_RECORDS],
-    counted: usize,
-    last_ms: Option<i64>,
+    seen: TimeRing,
+    counted: TimeRing,
     sender: Option<String>,
     runs: usize,
     /// By split and sender, with the number of the last run.
@@ -51,14 +76,15 @@ impl TimeRecorder {
     /// Notes that a record was read.
     #[inline]
     pub(crate) fn see(&mut self, event_ms: Option<i64>) {
-        self.last_ms = event_ms;
+        if let Some(event_ms) = event_ms {
+            self.seen.push(event_ms);
+        }
     }
 
     /// Notes that a record has reached the keyed state.
     #[inline]
     pub(crate) fn count(&mut self, event_ms: i64) {
-        self.ring[self.counted % RECENT_RECORDS] = event_ms;
-        self.counted += 1;
+        self.counted.push(event_ms);
     }
 
     /// Attributes the next records of a WAL to `sender`.
@@ -72,16 +98,18 @@ impl TimeRecorder {
     /// Call it after each range.
     pub(crate) fn end_run(&mut self, split: &str) {
         let sender = self.sender.take();
-        let last_ms = self.last_ms.take();
-        let counted = std::mem::take(&mut self.counted);
-        if sender.is_none() && last_ms.is_none() && counted == 0 {
+        let seen_ms = self.seen.take();
+        let counted_ms = self.counted.take();
+        let last_ms = seen_ms.last().copied();
+        if sender.is_none() && last_ms.is_none() {
             return;
         }
 
-        let recent = counted.saturating_sub(RECENT_RECORDS)..counted;
-        let counted_ms = recent.map(|number| self.ring[number % RECENT_RECORDS]).collect();
         let (run, times) = self.ended.entry((split.to_owned(), sender)).or_default();
-        times.append(&RecentTimes { counted_ms, last_ms, ..RecentTimes::default() });
+        times.append(&RecentTimes { counted_ms, last_ms, seen_ms, ..RecentTimes::default() });
+        if times.counted_ms.len() > 1 {
+            times.seen_ms.clear();
+        }
 
         self.runs += 1;
         *run = self.runs;

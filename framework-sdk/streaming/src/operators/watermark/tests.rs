@@ -60,11 +60,11 @@ impl Stream {
 
 fn counted(split: &str, times_ms: &[i64]) -> RecentTimes {
     let last_ms = times_ms.last().copied();
-    RecentTimes { split: split.to_owned(), sender: None, counted_ms: times_ms.to_vec(), last_ms }
+    RecentTimes { split: split.to_owned(), counted_ms: times_ms.to_vec(), last_ms, ..RecentTimes::default() }
 }
 
 fn filtered(split: &str, time_ms: i64) -> RecentTimes {
-    RecentTimes { last_ms: Some(time_ms), ..counted(split, &[]) }
+    RecentTimes { last_ms: Some(time_ms), seen_ms: vec![time_ms], ..counted(split, &[]) }
 }
 
 #[test]
@@ -77,7 +77,10 @@ fn an_outlier_at_any_place_in_batches_of_any_size_is_not_followed() {
             let mut stream = Stream::new(TOPIC);
             for batch in times_ms.chunks(size) {
                 let progress = stream.commit(&[counted("t-0", batch)]);
-                assert!(progress.closing_ms < Some(HOUR), "{outlier_ms} at {place} in batches of {size}");
+                assert!(
+                    progress.closing_ms < Some(HOUR) && progress.claim.is_none(),
+                    "{outlier_ms} at {place} in batches of {size}"
+                );
             }
             assert!(stream.batch.watermark_ms >= Some(370 * SECOND), "at {place} in batches of {size}");
         }
@@ -97,8 +100,11 @@ fn a_last_record_that_jumps_or_is_filtered_only_closes_windows_and_only_after_a_
     for last in [counted("t-0", &[HOUR]), filtered("t-0", HOUR)] {
         let mut stream = Stream::new(TOPIC);
         stream.commit(&[counted("t-0", &[0, 0]), last]);
-        assert_eq!(stream.run(9, |_| Vec::new()).closing_ms, Some(0));
-        assert_eq!(stream.run(60, |_| Vec::new()).closing_ms, Some(HOUR));
+        assert_eq!(stream.run(29, |_| Vec::new()).claim, None);
+        assert_eq!(
+            stream.run(1, |_| Vec::new()).claim,
+            Some(claims::Claim { time_ms: HOUR, previous_ms: Some(0) })
+        );
         assert_eq!(stream.batch.watermark_ms, Some(0));
     }
 }
@@ -107,7 +113,8 @@ fn a_last_record_that_jumps_or_is_filtered_only_closes_windows_and_only_after_a_
 fn the_watermark_passes_the_clock_only_if_the_job_allows_it() {
     for (setting, lag_ms) in [("", 0), ("event_time.allow_future = true", -2 * HOUR)] {
         let mut stream = Stream::new(&format!("{TOPIC}\n{setting}"));
-        stream.run(20, |now| vec![counted("t-0", &[now + 2 * HOUR])]);
+        let progress = stream.run(50, |now| vec![counted("t-0", &[now + 2 * HOUR])]);
+        assert_eq!(progress.holder, (lag_ms == 0).then_some(Holder::Clock));
         assert_eq!(stream.measure_lag(), lag_ms);
     }
 }
@@ -144,8 +151,9 @@ fn a_slow_clock_that_writes_most_of_a_partition_is_passed() {
 }
 
 #[test]
-fn a_producer_is_not_slow_while_it_catches_up_or_beside_a_fast_clock_or_filtered_records() {
-    let inputs: [fn(i64) -> Vec<RecentTimes>; 3] = [
+fn a_producer_is_not_slow_in_a_majority_while_it_catches_up_or_beside_wrong_times() {
+    let inputs: [fn(i64) -> Vec<RecentTimes>; 4] = [
+        |now| vec![counted("a", &[now]), counted("b", &[now - NOW]), counted("c", &[now - NOW])],
         |now| vec![counted("a", &[now]), counted("b", &[(now - NOW) * 10])],
         |now| vec![counted("a", &[now + 2 * HOUR]), counted("b", &[now - NOW])],
         |now| vec![filtered("a", now), counted("b", &[now - NOW])],
@@ -188,4 +196,38 @@ fn a_request_that_spans_slots_and_batches_keeps_its_sender() {
     let progress = stream.run(15, |_| Vec::new());
     assert_eq!(progress.reached_ms, Some(4));
     assert_eq!(progress.holder, Some(Holder::Producer("behind".to_owned())));
+}
+
+#[test]
+fn behind_a_selective_filter_windows_close_by_most_records_and_not_by_the_last() {
+    let mut stream = Stream::new(TOPIC);
+    stream.commit(&[counted("t-0", &[0, 0])]);
+    stream.run(59, |now| vec![filtered("t-0", now - NOW)]);
+
+    let progress = stream.commit(&[filtered("t-0", HOUR)]);
+    assert_eq!(
+        (progress.reached_ms, progress.closing_ms, progress.claim),
+        (Some(0), Some(53 * SECOND), None)
+    );
+}
+
+#[test]
+fn an_outlier_before_a_pause_does_not_end_the_hold_of_a_lagging_partition() {
+    let mut stream = Stream::new(TOPIC);
+    stream.run(20, |now| vec![counted("a", &[now]), counted("b", &[now - 60 * SECOND])]);
+    let held_ms = stream.run(1, |now| vec![counted("b", &[now])]).closing_ms;
+    assert_eq!(stream.run(25, |now| vec![counted("a", &[now])]).closing_ms, held_ms);
+}
+
+#[test]
+fn a_small_wrong_file_or_a_burst_from_the_future_does_not_move_a_replay() {
+    for wrong in [counted("wrong", &[NOW / 2, NOW / 2]), counted("a", &[NOW + 2 * HOUR; 16])] {
+        let mut stream = Stream::new(FILES);
+        stream.run(20, |now| vec![counted("a", &[now - NOW])]);
+        stream.commit(&[wrong]);
+        stream.run(20, |now| vec![counted("a", &[now - NOW])]);
+
+        let progress = stream.run(60, |_| Vec::new());
+        assert_eq!((progress.closing_ms, progress.claim), (Some(41 * SECOND), None));
+    }
 }

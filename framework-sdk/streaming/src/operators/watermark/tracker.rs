@@ -6,14 +6,15 @@
 //! | A producer | its confirmed time | it is idle, or has a slow clock |
 //! | The arrival of a producer | the job's time before it | a grace period ends, as others may be about to arrive |
 //!
-//! A producer's last record may be filtered, or a jump. If no counted record follows within the grace period, its time
-//! becomes a *claim*. A claim closes open windows, but moves the watermark no further than their ends.
+//! Only counted records move the watermark freely. After `max_idle` without one, filtered records or a [`Claim`] close
+//! the open windows, and move it no further than their ends.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::estimate::TimeEstimate;
+use super::claims::{Claim, ClaimTable};
+use super::estimate::{MAJORITY, TimeEstimate, append_recent, find_majority};
 use super::{MAX_CLOCK_SKEW_MS, ProducerKind, RecentTimes, WatermarkPolicy};
 
 /// Beyond this number, the producers that are furthest ahead are forgotten.
@@ -23,8 +24,8 @@ const ARRIVALS_PER_GRACE: i64 = 8;
 /// A replay reads so fast that waiting for a new or finished file would fill the memory with open windows. So while
 /// there is a backlog, these waits also end after this many records.
 const MAX_WAITING_RECORDS: u64 = 1_000_000;
-/// A producer is catching up if its time advances this many times as fast as real time.
-const CATCH_UP_FACTOR: i64 = 2;
+/// A producer is catching up if its time advances faster than real time by this fraction.
+const CATCH_UP_DIVISOR: i64 = 4;
 
 /// What the plan and the position say about a batch.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +51,7 @@ pub(crate) struct EventProgress {
     pub(crate) reached_ms: Option<i64>,
     /// Open windows close as if it followed this one.
     pub(crate) closing_ms: Option<i64>,
+    pub(crate) claim: Option<Claim>,
     pub(crate) holder: Option<Holder>,
     /// The slowest of the producers that are no longer waited for.
     pub(crate) slow_producer: Option<String>,
@@ -61,20 +63,22 @@ pub(crate) enum Holder {
     Backlog(String),
     Producer(String),
     Arrival(String),
+    /// All active producers are far ahead of the wall clock.
+    Clock,
 }
 
 /// Fields that end in `_at` are running times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct WatermarkTracker {
-    /// The latest time of all producers. It also judges those that have only one record.
+    /// The latest time of all producers. It also judges those that have only a few records.
     latest: TimeEstimate,
-    /// The latest claim of the producers that have become idle since the last counted record.
+    claims: ClaimTable,
+    /// How far the records have come that were filtered or late since the last counted one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    claimed_ms: Option<i64>,
-    /// The last batch left unread input. That may be older than a claim, and so does not contradict it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    had_unread: bool,
+    uncounted_ms: Option<i64>,
+    seen_at: i64,
+    counted_at: i64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     producers: BTreeMap<String, Producer>,
     /// Oldest first.
@@ -88,10 +92,16 @@ pub(crate) struct WatermarkTracker {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 struct Producer {
     time: TimeEstimate,
     /// See [`RecentTimes::last_ms`].
     last_ms: i64,
+    /// See [`RecentTimes::seen_ms`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    seen_ms: Vec<i64>,
+    /// The number of its counted records, up to a majority.
+    witnesses: usize,
     arrived_at: i64,
     seen_at: i64,
     counted_at: i64,
@@ -126,6 +136,11 @@ impl WatermarkTracker {
         self.latest.confirmed_ms
     }
 
+    /// Returns the time after which there are only outliers.
+    pub(crate) fn find_horizon(&self) -> Option<i64> {
+        self.latest_ms().max(self.claims.find_latest().map(|claim| claim.time_ms))
+    }
+
     /// Takes the reports of a batch's slots, in input order. Returns the confirmed time in each of their splits.
     pub(crate) fn observe(
         &mut self,
@@ -141,29 +156,19 @@ impl WatermarkTracker {
             merged.entry(name).or_default().append(report);
         }
 
-        let earlier_ms = self.latest_ms();
-        let producers = &mut self.producers;
-        let mut newcomer = None;
-        let mut votes = Vec::new();
-        for (name, times) in merged {
-            let Some(last_ms) = times.last_ms.or(times.counted_ms.last().copied()) else { continue };
-            let is_known = producers.get(name).is_some_and(|known| !known.has_been_away(policy, batch));
-            if !is_known && !name.is_empty() {
-                newcomer = Some(name);
-            }
+        merged.retain(|_, times| times.last_ms.is_some());
 
-            let producer = producers.entry(name.clone()).or_insert_with(|| Producer::new(batch.running_ms));
-            producer.observe(&times.counted_ms, last_ms, policy, batch);
-            votes.extend(times.counted_ms.last().map(|time| producer.time.confirmed_ms.unwrap_or(*time)));
-        }
-
-        let confirmed_ms = producers.values().filter_map(|producer| producer.time.confirmed_ms).max();
-        self.latest.confirm(confirmed_ms, batch.running_ms);
-        self.latest.observe(&votes, policy, batch);
+        let earlier_ms = self.latest_ms().max(self.uncounted_ms);
+        let is_new =
+            |name: &&String| self.producers.get(*name).is_none_or(|known| known.has_been_away(policy, batch));
+        let newcomer = merged.keys().copied().filter(|name| !name.is_empty()).rfind(is_new);
+        self.update_times(&merged, policy, batch);
+        self.claims.observe(&merged, self.latest.confirmed_ms, policy, batch);
 
         let mut split_times = BTreeMap::new();
         for (name, report) in names.iter().zip(reports) {
-            let confirmed_ms = producers.get(name).and_then(|producer| producer.find_confirmed(&self.latest));
+            let confirmed_ms =
+                self.producers.get(name).and_then(|producer| producer.find_confirmed(&self.latest));
             let confirmed = report.counted_ms.iter().copied().filter(|time| Some(*time) <= confirmed_ms);
             if let Some(time_ms) = confirmed.max() {
                 let known_ms = split_times.entry(report.split.clone()).or_insert(time_ms);
@@ -171,7 +176,7 @@ impl WatermarkTracker {
             }
         }
 
-        self.forget_idle(!votes.is_empty(), policy, batch);
+        self.forget_idle(policy, batch);
         self.update_arrivals(newcomer, earlier_ms, policy, batch);
         self.update_lag(policy, batch);
         split_times
@@ -181,7 +186,9 @@ impl WatermarkTracker {
     pub(crate) fn find_progress(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> EventProgress {
         let mut active = self.list_active(policy, batch);
         let passed = self.count_slow(&active, policy, batch);
-        let slow_producer = active[..passed].first().map(|(_, name)| (*name).to_owned());
+        // If all are behind the watermark, the watermark is more likely to be wrong.
+        let slow_producer =
+            active[..passed].first().filter(|_| passed < active.len()).map(|(_, name)| (*name).to_owned());
         active.drain(..passed);
 
         let unread = batch.unread.iter().filter(|(split, _)| !self.is_keeping_up(split, policy, batch));
@@ -194,22 +201,68 @@ impl WatermarkTracker {
         ];
         let hold = holds.into_iter().flatten().min_by_key(|(time_ms, _)| *time_ms);
 
-        let ceiling_ms = Some(policy.find_ceiling(batch.clock_ms));
-        let latest_ms = self.latest_ms().min(ceiling_ms);
-        let claims = self.producers.values().map(|producer| producer.find_claim(policy, batch));
-        let claimed_ms = claims.fold(latest_ms.max(self.claimed_ms), Ord::max).min(ceiling_ms);
+        let ceiling_ms = policy.find_ceiling(batch.clock_ms);
+        let limit_ms = hold.as_ref().map_or(Some(ceiling_ms), |(held_ms, _)| Some(ceiling_ms).min(*held_ms));
+        let has_waited = |since: i64| !policy.is_finite && batch.running_ms - since >= policy.idle_ms;
 
-        let Some((held_ms, holder)) = hold else {
-            // The producer that was ahead may have been wrong, and the others may return.
-            let reached_ms = if policy.idle_ms == 0 { latest_ms } else { None };
-            return EventProgress { reached_ms, closing_ms: claimed_ms, holder: None, slow_producer };
+        // Without a hold, the producer that was ahead may have been wrong, and the others may return.
+        let reached_ms = self.latest_ms().min(limit_ms).filter(|_| hold.is_some() || policy.idle_ms == 0);
+        let uncounted_ms = self.uncounted_ms.filter(|_| has_waited(self.counted_at));
+        let closing_ms = self.latest_ms().max(uncounted_ms).min(limit_ms);
+        let claim = self.claims.find_latest().filter(|_| has_waited(self.seen_at));
+        let claim = claim.zip(limit_ms).map(|(claim, limit_ms)| Claim {
+            time_ms: claim.time_ms.min(limit_ms),
+            previous_ms: claim.previous_ms.max(self.latest_ms()),
+        });
+
+        let furthest_ms = self.find_horizon().max(active.last().map(|(time_ms, _)| *time_ms));
+        let holder = if self.is_held_by_clock(policy, batch) {
+            Some(Holder::Clock)
+        } else {
+            hold.filter(|(held_ms, _)| *held_ms < furthest_ms).map(|(_, holder)| holder)
         };
-        EventProgress {
-            reached_ms: held_ms.min(latest_ms),
-            closing_ms: held_ms.min(claimed_ms),
-            holder: (held_ms < claimed_ms).then_some(holder),
-            slow_producer,
+        EventProgress { reached_ms, closing_ms, claim, holder, slow_producer }
+    }
+
+    fn update_times(
+        &mut self,
+        merged: &BTreeMap<&String, RecentTimes>,
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) {
+        let mut votes = Vec::new();
+        let mut uncounted_ms = None;
+        for (name, times) in merged {
+            let producer =
+                self.producers.entry((*name).clone()).or_insert_with(|| Producer::new(batch.running_ms));
+            producer.observe(times, policy, batch);
+            self.seen_at = batch.running_ms;
+            uncounted_ms = uncounted_ms.max(producer.find_uncounted(policy, batch));
+
+            // A few records confirm their producer's time, but are only votes on that of the job.
+            let confirmed_ms = producer.time.confirmed_ms;
+            if producer.witnesses >= MAJORITY {
+                self.latest.confirm(confirmed_ms, batch.running_ms);
+            }
+            let limit_ms = self.latest.confirmed_ms.and(confirmed_ms).unwrap_or(i64::MAX);
+            votes.extend(times.counted_ms.iter().map(|time| limit_ms.min(*time)));
         }
+
+        self.latest.observe(&votes, policy, batch);
+        if votes.is_empty() {
+            self.uncounted_ms = uncounted_ms.or(self.uncounted_ms);
+        } else {
+            self.uncounted_ms = None;
+            self.counted_at = batch.running_ms;
+        }
+    }
+
+    fn is_held_by_clock(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> bool {
+        let limit_ms = policy.find_ceiling(batch.clock_ms).saturating_add(MAX_CLOCK_SKEW_MS);
+        let active = || self.producers.values().filter(|producer| producer.is_active(policy, batch));
+        let has_lasted = self.latest.stays_ahead(policy, batch)
+            || active().any(|producer| producer.time.stays_ahead(policy, batch));
+        has_lasted && active().map(|producer| producer.last_ms).min().is_none_or(|last_ms| last_ms > limit_ms)
     }
 
     /// Returns the name of a report's producer.
@@ -224,19 +277,9 @@ impl WatermarkTracker {
         self.open_requests.get(&report.split).cloned().unwrap_or_default()
     }
 
-    fn forget_idle(&mut self, has_counted: bool, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
-        let had_unread = std::mem::replace(&mut self.had_unread, !batch.unread.is_empty());
-        let is_contradicted = has_counted && !had_unread;
-        if is_contradicted {
-            self.claimed_ms = None;
-        }
-
+    fn forget_idle(&mut self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
         self.producers.retain(|name, producer| {
-            let stays = producer.is_active(policy, batch) || batch.unread.contains_key(name.as_str());
-            if !stays && (!is_contradicted || producer.seen_at == batch.running_ms) {
-                self.claimed_ms = self.claimed_ms.max(producer.find_claim(policy, batch));
-            }
-            stays
+            producer.is_active(policy, batch) || batch.unread.contains_key(name.as_str())
         });
 
         if self.producers.len() > MAX_PRODUCERS {
@@ -269,7 +312,11 @@ impl WatermarkTracker {
         }
 
         // Only the partitions of a topic are known in advance.
-        let is_complete = policy.kind == ProducerKind::Partition && self.producers.len() >= batch.splits;
+        let known = self
+            .producers
+            .values()
+            .filter(|producer| producer.time.confirmed_ms.is_some() || producer.seen_ms.len() > 1);
+        let is_complete = policy.kind == ProducerKind::Partition && known.count() >= batch.splits;
         self.arrivals.retain(|arrival| !is_complete && arrival.is_waiting(policy, batch));
     }
 
@@ -285,7 +332,7 @@ impl WatermarkTracker {
 
         let is_catching_up = |lag: Lag| {
             let elapsed_ms = policy.idle_ms.max(batch.running_ms - lag.began_at);
-            time_ms.saturating_sub(lag.time_ms) > elapsed_ms.saturating_mul(CATCH_UP_FACTOR)
+            time_ms.saturating_sub(lag.time_ms) > elapsed_ms.saturating_add(elapsed_ms / CATCH_UP_DIVISOR)
         };
         if self.lag.is_none_or(is_catching_up) {
             self.lag = Some(Lag { began_at: batch.running_ms, time_ms });
@@ -315,7 +362,7 @@ impl WatermarkTracker {
         if has_waited { left_behind.max(self.count_lagging(active, policy, batch)) } else { left_behind }
     }
 
-    /// Returns how many producers are more than `max_lag` behind half of all, or behind one with the right time.
+    /// Returns how many producers are more than `max_lag` behind half of all.
     fn count_lagging(
         &self,
         active: &[(i64, &str)],
@@ -331,7 +378,9 @@ impl WatermarkTracker {
         times_ms.sort_unstable();
         let Some(latest_ms) = times_ms.last() else { return 0 };
 
-        let agrees_with_clock = batch.clock_ms.saturating_sub(*latest_ms) <= policy.max_lag_ms;
+        // One host may have written most of the files, so there, one with the right time is enough.
+        let agrees_with_clock = policy.kind == ProducerKind::File
+            && batch.clock_ms.saturating_sub(*latest_ms) <= policy.max_lag_ms;
         let reference_ms = if agrees_with_clock { *latest_ms } else { times_ms[times_ms.len() / 2] };
         active.partition_point(|(time_ms, _)| time_ms.saturating_add(policy.max_lag_ms) < reference_ms)
     }
@@ -350,19 +399,20 @@ impl Producer {
         Self { arrived_at: running_ms, counted_at: running_ms, ..Self::default() }
     }
 
-    fn observe(
-        &mut self,
-        counted_ms: &[i64],
-        last_ms: i64,
-        policy: &WatermarkPolicy,
-        batch: &BatchContext<'_>,
-    ) {
-        self.time.observe(counted_ms, policy, batch);
-        self.last_ms = last_ms;
+    fn observe(&mut self, times: &RecentTimes, policy: &WatermarkPolicy, batch: &BatchContext<'_>) {
+        self.time.observe(&times.counted_ms, policy, batch);
+        append_recent(&mut self.seen_ms, &times.seen_ms);
+        self.last_ms = times.last_ms.unwrap_or(self.last_ms);
         self.seen_at = batch.running_ms;
         self.records = batch.records;
-        if !counted_ms.is_empty() {
-            self.counted_at = batch.running_ms;
+        if times.counted_ms.is_empty() {
+            return;
+        }
+
+        self.counted_at = batch.running_ms;
+        self.witnesses = MAJORITY.min(self.witnesses + times.counted_ms.len());
+        if self.time.confirmed_ms.is_some() {
+            self.seen_ms.clear();
         }
     }
 
@@ -386,20 +436,17 @@ impl Producer {
     }
 
     fn find_hold(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> i64 {
-        let own_ms = self.time.confirmed_ms.or_else(|| self.time.find_pending(self.last_ms));
-        own_ms.max(self.find_claim(policy, batch)).unwrap_or(self.last_ms)
+        let earliest_ms = self.seen_ms.iter().copied().fold(self.last_ms, i64::min);
+        let own_ms = self.time.confirmed_ms.unwrap_or(earliest_ms);
+
+        // Without its filtered records, it would be idle by now and hold nothing.
+        let is_quiet = batch.running_ms - self.counted_at >= policy.idle_ms;
+        self.find_uncounted(policy, batch).filter(|_| is_quiet).map_or(own_ms, |time_ms| time_ms.max(own_ms))
     }
 
-    fn find_claim(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> Option<i64> {
-        let ceiling_ms = policy.find_ceiling(batch.clock_ms);
-        let is_quiet = batch.running_ms - self.counted_at >= policy.grace_ms;
-        if policy.is_finite || !is_quiet || self.last_ms > ceiling_ms {
-            return None;
-        }
-
-        // The last record need not be the latest.
-        let limit_ms = self.last_ms.saturating_add(policy.delay_ms).min(ceiling_ms);
-        self.time.find_pending(limit_ms).max(Some(self.last_ms))
+    /// Returns how far most of its records have come since the last counted one.
+    fn find_uncounted(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> Option<i64> {
+        find_majority(&self.seen_ms).filter(|time_ms| *time_ms <= policy.find_ceiling(batch.clock_ms))
     }
 }
 

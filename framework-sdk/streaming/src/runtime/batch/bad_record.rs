@@ -38,7 +38,7 @@ pub(super) enum RecordError {
     )]
     Late(i64),
     #[error(
-        "late: event time {} is only in those of its windows that were still open; see \
+        "late in part: event time {} is only in those of its windows that were still open; see \
          `source.event_time.watermark_delay`",
         format_rfc3339_ms(*.0)
     )]

@@ -132,7 +132,13 @@ impl SlotRunner {
         let concurrent_slots = (self.job.executors.cpus as usize).clamp(1, self.job.slots as usize);
         let max_bytes = ((self.job.executors.mem_mib as usize) << 20) / 3 / concurrent_slots;
 
-        let filter = RowFilter { operators, sink: &self.sink, watermark_ms: task.watermark_ms, max_bytes };
+        let filter = RowFilter {
+            operators,
+            sink: &self.sink,
+            watermark_ms: task.watermark_ms,
+            clock_ms: task.clock_ms,
+            max_bytes,
+        };
         let kept = filter.apply(&progress.candidates, duplicates);
         let Some(kept) = kept.map_err(|overflow| SlotFailure::fatal(overflow.to_string()))? else {
             // A plan is never split again, so an executor that ran out of memory would do so on every retry.
@@ -156,6 +162,7 @@ pub(crate) struct RowFilter<'a> {
     pub(crate) operators: &'a StatefulOperators,
     pub(crate) sink: &'a FileSink,
     pub(crate) watermark_ms: Option<i64>,
+    pub(crate) clock_ms: Option<i64>,
     pub(crate) max_bytes: usize,
 }
 
@@ -188,7 +195,9 @@ impl RowFilter<'_> {
                 let (time, row) = reader.read_row().expect("a row buffer counts its rows");
                 match &self.operators.aggregator {
                     Some(aggregator) => {
-                        let groups = kept.groups.get_or_insert_with(|| aggregator.new_table());
+                        let groups = kept
+                            .groups
+                            .get_or_insert_with(|| aggregator.new_table().with_clock(self.clock_ms));
                         // The first phase has already removed the late rows.
                         aggregator.observe(groups, row, time, self.watermark_ms)?;
                     }

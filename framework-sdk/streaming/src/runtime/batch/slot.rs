@@ -429,8 +429,8 @@ impl SlotRunner {
                 return Err(RecordError::OutsideCalendar.into());
             }
             Some(aggregator) if stateful.deduplicator.is_none() => {
-                let time = aggregator.limit_to_clock(time, time_ms, task.batch_time_ms);
-                let groups = progress.groups.get_or_insert_with(|| aggregator.new_table());
+                let groups =
+                    progress.groups.get_or_insert_with(|| aggregator.new_table().with_clock(task.clock_ms));
                 for values in rows {
                     observed = aggregator
                         .observe(groups, values, time, task.watermark_ms)

@@ -34,6 +34,9 @@ pub(crate) struct SlotTask {
     /// See [`crate::storage::register::PlanStamp::steady_ms`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) steady_time_ms: Option<i64>,
+    /// The later of the two clocks when the batch was planned. A step back does not lower it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) clock_ms: Option<i64>,
     /// The room for late records, in a job that keeps them within a bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) max_late_bytes: Option<u64>,

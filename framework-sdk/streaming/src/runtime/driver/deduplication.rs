@@ -27,6 +27,7 @@ pub(super) struct Deduplication {
     batch: u64,
     generation: u64,
     watermark_ms: Option<i64>,
+    clock_ms: Option<i64>,
     slots: usize,
     /// Those of the first slots.
     decisions: Vec<Decision>,
@@ -45,6 +46,7 @@ impl Deduplication {
             batch: task.batch,
             generation: task.generation,
             watermark_ms: task.watermark_ms,
+            clock_ms: task.clock_ms,
             slots: tasks.len(),
             decisions: Vec::new(),
             has_stored_keys: false,
@@ -121,6 +123,7 @@ impl Deduplication {
             operators: shards.operators(),
             sink: &self.sink,
             watermark_ms: self.watermark_ms,
+            clock_ms: self.clock_ms,
             max_bytes: usize::MAX,
         };
         let kept = filter.apply(&rows, &duplicates).map_err(StateError::from)?.expect("there is no limit");

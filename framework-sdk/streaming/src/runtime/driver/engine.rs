@@ -597,6 +597,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             ranges: ranges.clone(),
             batch_time_ms: Some(plan.batch_time_ms),
             steady_time_ms: Some(steady_time_ms),
+            clock_ms: self.extension.stamp.map(|stamp| stamp.steady_ms.max(plan.batch_time_ms)),
             max_late_bytes: self.setup.job.find_late_bound().map(|_| late_room),
             watermark_ms: self.register.committed.watermark_ms,
             legacy: self.extension.legacy,

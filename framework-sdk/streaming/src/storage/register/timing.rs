@@ -35,6 +35,9 @@ pub(crate) struct LateAccount {
     pub(crate) store_bytes: Option<u64>,
     /// The number of late records that had no room.
     pub(crate) lost: u64,
+    /// The limit at which the last of them was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exceeded_limit: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +79,19 @@ impl LateAccount {
         self.entries.len() < count
     }
 
-    fn limit(&self, bound: u64) -> u64 {
+    pub(crate) fn add_lost(&mut self, records: u64, bound: u64) {
+        self.lost += records;
+        self.exceeded_limit = Some(self.limit(bound));
+    }
+
+    /// Returns, once, whether the limit has been raised since a record was lost.
+    pub(crate) fn take_growth(&mut self, bound: u64) -> bool {
+        let limit = self.limit(bound);
+        self.exceeded_limit.take_if(|exceeded| *exceeded < limit).is_some()
+    }
+
+    /// Returns the lower of the job's `bound` and its share of the masters' store.
+    pub(crate) fn limit(&self, bound: u64) -> u64 {
         self.store_bytes.map_or(bound, |bytes| bound.min(bytes / STORE_DIVISOR))
     }
 }

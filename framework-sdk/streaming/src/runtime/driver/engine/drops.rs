@@ -22,7 +22,7 @@ use crate::storage::register::{
 pub(super) const LATE_RECORDS: ProblemKind = ProblemKind("late_records");
 const LATE_RECORDS_LOST: ProblemKind = ProblemKind("late_records_lost");
 const BAD_RECORDS: ProblemKind = ProblemKind("bad_records");
-const SLOW_PRODUCER: ProblemKind = ProblemKind("slow_producer");
+pub(super) const SLOW_PRODUCER: ProblemKind = ProblemKind("slow_producer");
 
 /// Dropped records are a large share from one in this many on, and from this number on.
 const LARGE_SHARE_DIVISOR: u64 = 10;
@@ -42,7 +42,12 @@ impl<S: RegisterStore, X, P> Engine<S, X, P> {
     /// Frees the room of purged and expired late records, from time to time. A failure only postpones that.
     pub(super) async fn refresh_late_account(&mut self, account: &mut LateAccount) {
         let job = &self.setup.job;
-        let lacks_bound = job.checkpoint.is_in_cluster() && account.store_bytes.is_none();
+        if job.find_late_bound().is_some_and(|bound| account.take_growth(bound)) {
+            self.stalls.problems().clear(LATE_RECORDS_LOST);
+        }
+
+        let lacks_bound =
+            job.checkpoint.is_in_cluster() && (account.store_bytes.is_none() || account.lost > 0);
         let started = Instant::now();
         if job.find_late_bound().is_none()
             || started < self.purge_check_at
@@ -91,14 +96,23 @@ impl<S, X, P> Engine<S, X, P> {
         if lost == 0 {
             return;
         }
-        account.lost += lost;
+        account.add_lost(lost, bound);
 
         let message = format!("there was no room to keep {}", format_count(account.lost, "late record"));
         let purge = match self.setup.address {
             Some(_) => format!("run `tepui stream dead-letters {} --purge > late.jsonl`", job.name),
             None => "empty dead-letters/ in the checkpoint directory".to_owned(),
         };
-        let remedy = format!("{purge}, or in `source.event_time`, raise `max_late_size` or set `on_late`");
+        let limit = if account.limit(bound) < bound {
+            "the masters' bound on the job's checkpoint"
+        } else {
+            "`source.event_time.max_late_size`"
+        };
+        let remedy = if account.has_records() {
+            format!("{purge}, or raise {limit}")
+        } else {
+            format!("raise {limit}")
+        };
         self.stalls.problems().raise(LATE_RECORDS_LOST, &message, &remedy);
     }
 

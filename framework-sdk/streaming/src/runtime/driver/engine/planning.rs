@@ -176,7 +176,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
 
         let clock_ms = self.time.read_settled_clock() + millis(ahead).cast_signed();
-        let end_ms = self.shards.as_ref()?.latest_window_end(watermark_ms(job, Some(clock_ms), false)?);
+        let limit_ms =
+            watermark_ms(job, Some(clock_ms), false)?.min(self.find_idle_limit().unwrap_or(i64::MAX));
+        let end_ms = self.shards.as_ref()?.latest_window_end(limit_ms);
         if end_ms > self.register.committed.watermark_ms { end_ms } else { None }
     }
 

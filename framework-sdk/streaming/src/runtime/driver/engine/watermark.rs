@@ -27,6 +27,7 @@ use crate::storage::problems::ProblemKind;
 use crate::storage::register::{Plan, PlanStamp, RegisterExtension, RegisterStore};
 
 const WATERMARK_AHEAD: ProblemKind = ProblemKind("watermark_ahead");
+const RECORDS_AHEAD: ProblemKind = ProblemKind("records_ahead");
 /// If scans are further apart than the batch interval and this, the driver was not watching its source.
 const MAX_SCAN_DELAY: Duration = Duration::from_secs(2);
 
@@ -136,8 +137,9 @@ impl<S, X, P> Engine<S, X, P> {
         let position = batch::position_after(&self.register, results);
         self.time.progress =
             tracker.find_progress(&policy, &self.build_context(&position, plan.batch_time_ms, stamp));
+        self.report_records_ahead();
         if let Some(shards) = &mut self.shards {
-            shards.set_confirmed_time(tracker.latest_ms().unwrap_or(i64::MAX));
+            shards.set_confirmed_time(tracker.find_horizon().unwrap_or(i64::MAX));
         }
         self.find_watermark(&self.time.progress, plan.end_of_input)
     }
@@ -165,6 +167,7 @@ impl<S, X, P> Engine<S, X, P> {
             Holder::Backlog(split) if split == UNSEEN_KEY => {
                 "received records that are unreachable".to_owned()
             }
+            Holder::Clock => "the driver's clock, which the records are ahead of".to_owned(),
             Holder::Backlog(split) => format!("the unread input of {split}"),
             Holder::Producer(name) => format!("{}, which is furthest behind", policy.describe(name)),
             Holder::Arrival(name) => format!("input that may follow the new {}", policy.describe(name)),
@@ -209,12 +212,36 @@ impl<S, X, P> Engine<S, X, P> {
         }
 
         let reached_ms = watermark_ms(job, progress.reached_ms, end_of_input).max(committed_ms);
-        match (watermark_ms(job, progress.closing_ms, false), &self.shards) {
+        let claimed_ms = progress.claim.and_then(|claim| {
+            watermark_ms(job, Some(claim.time_ms), false).min(self.find_last_end(claim.previous_ms?))
+        });
+        match (watermark_ms(job, progress.closing_ms, false).max(claimed_ms), &self.shards) {
             (Some(closing_ms), Some(shards)) if Some(closing_ms) > reached_ms => {
                 shards.latest_window_end(closing_ms).max(reached_ms)
             }
             _ => reached_ms,
         }
+    }
+
+    /// Returns the time by which all windows end that have begun at `time_ms`.
+    fn find_last_end(&self, time_ms: i64) -> Option<i64> {
+        Some(self.shards.as_ref()?.operators().aggregator.as_ref()?.end_of(time_ms))
+    }
+
+    /// Returns how far `idle_timeout` may move the watermark: not to the window of an outlier that is far ahead.
+    pub(super) fn find_idle_limit(&self) -> Option<i64> {
+        let max_lag_ms = millis(self.setup.job.source.event_time.as_ref()?.max_lag).cast_signed();
+        self.find_last_end(self.extension.watermark.find_horizon()?.saturating_add(max_lag_ms))
+    }
+
+    fn report_records_ahead(&self) {
+        let is_held = !self.setup.job.source.finite && self.time.progress.holder == Some(Holder::Clock);
+        self.stalls.problems().set(
+            RECORDS_AHEAD,
+            is_held.then_some("the records are ahead of the driver's clock, so their windows wait for it"),
+            "correct the clock of the driver's host or of the producers, or the `zone` of the event time; for times \
+             that are meant to be in the future, set `source.event_time.allow_future`",
+        );
     }
 
     fn report_watermark_ahead(&self, ceiling_ms: i64) {
@@ -285,6 +312,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         self.stalls.problems().clear(WATERMARK_AHEAD);
         self.stalls.problems().clear(super::drops::LATE_RECORDS);
+        self.stalls.problems().clear(super::drops::SLOW_PRODUCER);
         self.write_extended(register, extension).await?;
         self.setup.job.revisions = self.extension.revisions.clone();
         info!(to_ms, "watermark reset");

@@ -171,6 +171,7 @@ impl Workload {
 
     fn expected(&self, policy: &WatermarkPolicy) -> Outcome {
         let mut tracker = WatermarkTracker::default();
+        let mut reached_ms = None;
         let context =
             BatchContext { clock_ms: i64::MAX, unread: [("", None)].into(), ..BatchContext::default() };
         let (mut outcome, mut kept, mut watermark) = (Outcome::default(), Vec::new(), i64::MIN);
@@ -181,6 +182,7 @@ impl Workload {
                 let is_same = |(r, _): &(Record, i64)| {
                     r.id.is_some() && r.id == record.id && (r.hour - record.hour).abs() < WITHIN_HOURS
                 };
+                times.last_ms = Some(record.hour * 3_600_000);
                 if self.is_late(record.hour, watermark) {
                     outcome.late.push(record.line());
                     continue;
@@ -197,21 +199,24 @@ impl Workload {
                     updated.insert(record.key);
                 }
             }
-            tracker.observe(&[times], policy, &context);
-            let confirmed = tracker.latest_ms().unwrap() / 3_600_000;
-            watermark = confirmed - DELAY_HOURS;
+            reached_ms = reached_ms.max(tracker.observe(&[times], policy, &context).remove(""));
+            watermark = reached_ms.min(tracker.latest_ms()).unwrap() / 3_600_000 - DELAY_HOURS;
+            let horizon = tracker.find_horizon().unwrap() / 3_600_000;
             let gap = match self.grouping {
                 Grouping::Running => i64::MAX,
                 Grouping::Expiring => GAP_HOURS,
                 _ => continue,
             };
-            // A run that begins with a jump counts only while it is updated.
-            let is_current =
-                |run: &Vec<Record>| run.iter().any(|r| r.hour <= confirmed || r.seq >= batch[0].seq);
+            // A run of outliers counts only if no other is updated.
+            let is_plausible = |run: &&Vec<Record>| run.iter().any(|r| r.hour <= horizon);
+            let is_updated = |run: &&Vec<Record>| run.iter().any(|r| r.seq >= batch[0].seq);
             for key in updated {
-                outcome
-                    .rows
-                    .push(summarize(split_runs(&kept, key, gap).into_iter().rfind(is_current).unwrap()));
+                let runs = split_runs(&kept, key, gap);
+                let current = match runs.iter().filter(is_plausible).find(is_updated) {
+                    Some(_) => runs.iter().rfind(is_plausible),
+                    None => runs.iter().rfind(is_updated),
+                };
+                outcome.rows.push(summarize(current.unwrap().clone()));
             }
         }
         match self.grouping {
@@ -250,7 +255,7 @@ fn read_outcome(root: &Path, duplicates: u64) -> Outcome {
     for file in letters.map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>() {
         for line in fs::read_to_string(file).unwrap().lines() {
             let letter: serde_json::Value = serde_json::from_str(line).unwrap();
-            assert!(letter["reason"].as_str().unwrap().starts_with("late: "), "{line}");
+            assert!(letter["reason"].as_str().unwrap().starts_with("late"), "{line}");
             outcome.late.push(letter["record"].as_str().unwrap().to_owned());
         }
     }

@@ -47,6 +47,8 @@ enum Timing {
     Replay,
     /// Producers lag, but none is idle.
     Steady,
+    /// Likewise, but they pause for up to 24 of the 30 seconds that the job waits, and most records are filtered.
+    Sparse,
     /// One is silent for longer than the job waits.
     Pausing,
 }
@@ -58,7 +60,7 @@ enum Transport {
 }
 
 /// Returns a producer's records: in order, except for lone outliers and a run of filtered ones.
-fn generate(producer: i64, rng: &mut SmallRng) -> VecDeque<Record> {
+fn generate(producer: i64, timing: Timing, rng: &mut SmallRng) -> VecDeque<Record> {
     let outlier = rng.random_range(0..25);
     let first_filtered = rng.random_range(1..RECORDS_PER_PRODUCER);
     let wrong_times =
@@ -75,6 +77,8 @@ fn generate(producer: i64, rng: &mut SmallRng) -> VecDeque<Record> {
         }
         if record.key == TEST_KEY || number % 25 == outlier {
             record.time_ms = wrong_times[rng.random_range(0..wrong_times.len())];
+        } else if timing == Timing::Sparse && number % 5 != 0 {
+            record.key = TEST_KEY;
         }
         records.push_back(record);
     }
@@ -99,6 +103,9 @@ impl Trial {
                 broker.servers(),
                 if self.timing == Timing::Pausing { "1ms" } else { "1h" }
             ),
+            _ if self.timing == Timing::Sparse => "batch.interval_ms = 1000\nsource.kind = 'files'\n\
+                source.path = 'in'\nsource.event_time.max_idle = '30s'"
+                .to_owned(),
             _ => "batch.interval_ms = 250\nsource.kind = 'files'\nsource.path = 'in'".to_owned(),
         };
         let window =
@@ -180,7 +187,12 @@ impl Trial {
             let delivered = total - queues.iter().map(VecDeque::len).sum::<usize>();
             let wait = Wait::up_to(Duration::from_secs(120));
             if !matches!(self.transport, Transport::Topic(_)) {
-                tokio::time::sleep(if delivered == total { 4 * ROUND } else { ROUND }).await;
+                tokio::time::sleep(if delivered == total || self.timing == Timing::Sparse {
+                    4 * ROUND
+                } else {
+                    ROUND
+                })
+                .await;
             }
             while self.read_totals().await.records < delivered as u64 {
                 wait.retry(|| format!("seed {} has not read {delivered} records", self.seed)).await.unwrap();
@@ -232,7 +244,8 @@ impl Trial {
 async fn check(seed: u64, timing: Timing, transport: Transport) -> usize {
     let context = format!("TEPUI_STREAM_SEED={seed}, {timing:?}");
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut queues: Vec<_> = (0..).take(PRODUCERS).map(|producer| generate(producer, &mut rng)).collect();
+    let mut queues: Vec<_> =
+        (0..).take(PRODUCERS).map(|producer| generate(producer, timing, &mut rng)).collect();
     let records: Vec<Record> = queues.iter().flatten().copied().collect();
 
     let dir = tempfile::tempdir().unwrap();
@@ -272,8 +285,8 @@ async fn check(seed: u64, timing: Timing, transport: Transport) -> usize {
 #[tokio::test(start_paused = true)]
 async fn files_give_the_batch_result_with_any_timing_or_keep_what_is_missing() {
     let mut late = 0;
-    for seed in seeds(scale(2, 12)) {
-        for timing in [Timing::Replay, Timing::Steady, Timing::Pausing] {
+    for seed in seeds(scale(2, 8)) {
+        for timing in [Timing::Replay, Timing::Steady, Timing::Sparse, Timing::Pausing] {
             let transport = if seed % 2 == 0 { Transport::GrowingFiles } else { Transport::NewFiles };
             late += Box::pin(check(seed, timing, transport)).await;
         }

@@ -72,7 +72,7 @@ async fn a_reset_happens_once_revives_no_closed_window_and_ends_the_problems() {
 
     write(&fixture.input("b.csv"), &records(20..30, |_| 100));
     run_for(&fixture, &job, 3, None).await;
-    assert_eq!(list_problems(&fixture).await, ["late_records", "slow_producer", "watermark_ahead"]);
+    assert_eq!(list_problems(&fixture).await, ["late_records", "watermark_ahead"]);
 
     // This attempt has already kept its records as late.
     write(&fixture.input("c.csv"), &records(30..40, |n| n * 100));
@@ -108,6 +108,12 @@ async fn late_records_beyond_the_bound_are_reported_and_a_purge_makes_room() {
     run_for(&fixture, &job, 1, None).await;
     assert_eq!(read_dead_letters(&job).lines().count(), 3);
     assert_eq!(list_problems(&fixture).await, ["late_records"]);
+
+    write(&fixture.input("c.csv"), &records(53..56, |_| 0));
+    run_for(&fixture, &job, 1, None).await;
+    assert_eq!(list_problems(&fixture).await, ["late_records", "late_records_lost"]);
+    run_for(&fixture, &build_live_job(&fixture, &changes[1..]), 1, None).await;
+    assert_eq!(list_problems(&fixture).await, ["late_records"], "a higher bound ends the problem too");
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,13 +164,21 @@ async fn a_plan_from_a_slow_clock_does_not_fail_its_successor() {
 async fn an_outlier_does_not_replace_the_running_total_of_its_key() {
     let now_ms = unix_time_ms().cast_signed();
     let past_ms = now_ms - 100 * HOUR_MS;
-    for (right_ms, total) in [(now_ms, "30"), (past_ms, "29")] {
+    for (right_ms, place, deduplicates, total) in [
+        (now_ms, 29, false, "30"),
+        (now_ms, 29, true, "30"),
+        (past_ms, 15, false, "29"),
+        (past_ms, 25, false, "29"),
+    ] {
         let fixture = Fixture::new();
-        let rows = records(0..30, |n| if n == 15 { right_ms + 2 * HOUR_MS } else { right_ms });
+        let rows = records(0..30, |n| if n == place { right_ms + 2 * HOUR_MS } else { right_ms });
         write(&fixture.input("a.csv"), &rows);
 
         let mut table: toml::Table = build_live_job(&fixture, &[]).as_toml().parse().unwrap();
         table.remove("window");
+        if deduplicates {
+            table.extend("deduplicate = { keys = ['n'], within = '1m' }".parse::<toml::Table>().unwrap());
+        }
         let aggregate: toml::Table =
             "expire_after = '30m'\nvalues = [{ function = 'count', as = 'n' }]".parse().unwrap();
         table.insert("aggregate".to_owned(), aggregate.into());
@@ -173,5 +187,18 @@ async fn an_outlier_does_not_replace_the_running_total_of_its_key() {
 
         let last = published_files(&job.sink.path).unwrap().pop().unwrap();
         assert_eq!(fs::read_to_string(last).unwrap().lines().last(), Some(total));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_last_record_nor_the_idle_timeout_moves_the_watermark_to_an_earlier_outlier() {
+    for (key, last_ms) in
+        [("source.event_time.max_idle", 900 * HOUR_MS), ("source.event_time.idle_timeout", 19)]
+    {
+        let fixture = Fixture::new();
+        let rows = records(0..19, |n| if n == 15 { 24 * HOUR_MS } else { n }) + &records(19..20, |_| last_ms);
+        write(&fixture.input("a.csv"), &rows);
+        run_for(&fixture, &build_live_job(&fixture, &[(key, "2s".into())]), 8, None).await;
+        assert_eq!(fixture.stored_register().await["committed"]["watermark_ms"], 100, "{key}");
     }
 }

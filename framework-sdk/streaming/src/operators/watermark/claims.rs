@@ -1,0 +1,69 @@
+//! Claims: the unconfirmed times with which producers have ended.
+//!
+//! A producer's last record may be an outlier, or the first after a long gap. Only a later record can tell. If none
+//! arrives, the claim closes the windows that were open before it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BatchContext, RecentTimes, WatermarkPolicy};
+
+/// Only this many of the latest claims are kept.
+const MAX_CLAIMS: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    pub(crate) time_ms: i64,
+    /// It closes only windows that begin by this time. A later one may be that of another outlier.
+    pub(crate) previous_ms: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClaimTable {
+    by_producer: BTreeMap<String, Claim>,
+    /// The last batch left unread input. That may be older than another producer's claim without contradicting it.
+    had_unread: bool,
+}
+
+impl ClaimTable {
+    /// Takes the times of each producer in a batch. `confirmed_ms` is the job's time after it.
+    pub(super) fn observe(
+        &mut self,
+        producers: &BTreeMap<&String, RecentTimes>,
+        confirmed_ms: Option<i64>,
+        policy: &WatermarkPolicy,
+        batch: &BatchContext<'_>,
+    ) {
+        let had_unread = std::mem::replace(&mut self.had_unread, !batch.unread.is_empty());
+        if let Some(newest_ms) = producers.values().filter_map(|times| times.last_ms).max()
+            && !had_unread
+        {
+            self.by_producer.retain(|_, claim| claim.time_ms <= newest_ms.saturating_add(policy.delay_ms));
+        }
+
+        for (name, times) in producers {
+            let Some(last_ms) = times.last_ms else { continue };
+            let earlier_ms = self.by_producer.get(*name).map(|claim| claim.time_ms);
+            let recent_ms: Vec<i64> =
+                earlier_ms.into_iter().chain(times.counted_ms.iter().copied()).collect();
+
+            // The last record need not be the latest.
+            let limit_ms = last_ms.saturating_add(policy.delay_ms);
+            let time_ms = recent_ms.iter().copied().filter(|time| *time <= limit_ms).fold(last_ms, i64::max);
+            let previous_ms =
+                recent_ms.iter().copied().rfind(|time| *time != last_ms).filter(|time| *time <= time_ms);
+            self.by_producer.insert((*name).clone(), Claim { time_ms, previous_ms });
+        }
+
+        let ceiling_ms = policy.find_ceiling(batch.clock_ms);
+        let mut claims = Vec::from_iter(std::mem::take(&mut self.by_producer));
+        claims.retain(|(_, claim)| Some(claim.time_ms) > confirmed_ms && claim.time_ms <= ceiling_ms);
+        claims.sort_by_key(|(_, claim)| *claim);
+        self.by_producer.extend(claims.into_iter().rev().take(MAX_CLAIMS));
+    }
+
+    pub(super) fn find_latest(&self) -> Option<Claim> {
+        self.by_producer.values().copied().max()
+    }
+}
