@@ -17,10 +17,9 @@ use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present}
 pub(crate) const SUPERSEDED: &str = ".superseded";
 const ROWS_REPEATED: ProblemKind = ProblemKind("rows_repeated");
 
-/// Takes a sink back to `register`, and reports the later files that are no longer there to be moved.
-pub(crate) fn realign_files(
+/// Reports the files after `register` that are no longer there to be moved. [`realign_files`] erases the evidence.
+pub(crate) fn report_moved_files(
     job: &Job,
-    disk: Disk,
     register: &Register,
     problems: &ProblemTracker,
 ) -> Result<(), FileFault> {
@@ -29,14 +28,18 @@ pub(crate) fn realign_files(
     if moved_away > 0 {
         let files = format_count(moved_away, "file");
         let message = format!(
-            "the job repeats the rows of {files} from after the backup that `sink.path` no longer had"
+            "the job may repeat the rows of {files} from after the backup that `sink.path` no longer had"
         );
         let remedy = format!("discard what readers took before the restore, from part-{next_number:010} on");
         problems.raise_until_dismissed(ROWS_REPEATED, &job.name, &message, &remedy);
     }
+    Ok(())
+}
 
+/// Takes a sink back to `register`.
+pub(crate) fn realign_files(job: &Job, disk: Disk, register: &Register) -> Result<(), FileFault> {
     // The mark goes first, or another attempt would take the superseded files for moved away.
-    high_water::reset(job, disk, next_number)?;
+    high_water::reset(job, disk, register.totals.output_files)?;
     supersede_later_files(&job.output_dir(), disk, register)
 }
 

@@ -138,8 +138,7 @@ impl Publisher {
             Self::Files(_) => {
                 let job = job.clone();
                 let register = register.clone();
-                let problems = stalls.problems().clone();
-                blocking(move || realign_files(&job, disk, &register, &problems)).await??;
+                blocking(move || realign_files(&job, disk, &register)).await??;
             }
             Self::Postgres(sink) => {
                 while let Err(error) = Box::pin(sink.realign(register, &mut first_read)).await {

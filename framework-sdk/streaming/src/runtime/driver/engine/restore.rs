@@ -5,6 +5,7 @@ use tracing::{info, warn};
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::Refused;
 use crate::connectors::sink::rolling::repair_from_copies;
+use crate::connectors::sink::superseded::report_moved_files;
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::{Input, Job, SinkTarget};
 use crate::runtime::driver::EngineError;
@@ -78,7 +79,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             verified => verified?,
         }
 
-        // It is stored first, so that no crash hides it.
+        // A problem is stored first, so that no crash hides it.
         if matches!(self.setup.job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_)) {
             let message = format!(
                 "the sink was realigned at batch {}: if it was ahead, the input that the job reads again is in it \
@@ -92,8 +93,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 &message,
                 remedy,
             );
-            self.write_extended(self.register.clone(), self.extension.clone()).await?;
+        } else if matches!(self.setup.job.sink.target, SinkTarget::Files) {
+            let job = self.setup.job.clone();
+            let register = self.register.clone();
+            let problems = self.stalls.problems().clone();
+            blocking(move || report_moved_files(&job, &register, &problems)).await??;
         }
+        self.write_extended(self.register.clone(), self.extension.clone()).await?;
 
         self.publisher.realign(&self.setup.job, self.setup.disk, &self.register, &self.stalls).await
     }

@@ -253,7 +253,7 @@ async fn later_files_that_a_reader_has_taken_stop_the_job_and_become_a_problem()
         backup.finish_with_realignment(&job).await;
         assert_each_row_once(&job.sink.path, "after the realignment");
         let register = backup.read_register().await.to_string();
-        assert_eq!(register.contains(&format!("repeats the rows of {taken} file")), taken > 0, "{register}");
+        assert_eq!(register.contains(&format!("repeat the rows of {taken} file")), taken > 0, "{register}");
     }
 }
 
