@@ -186,6 +186,8 @@ impl SlotRunner {
             if let RangeReader::Kafka(reader) = &mut self.reader {
                 progress.deleted += reader.take_deleted();
                 progress.surplus += records.saturating_sub(range.records);
+            } else if let RangeReader::Received(reader) = &mut self.reader {
+                progress.deleted += reader.take_lost_records();
             }
         }
 

@@ -105,7 +105,7 @@ pub(crate) struct SlotResult {
     /// Kafka messages beyond the planned number, from a replica that is less compacted than the one that was surveyed.
     #[serde(default)]
     pub(crate) surplus: u64,
-    /// Planned offsets that Kafka had deleted, and that the job skips.
+    /// Planned offsets that Kafka had deleted, or records that the WALs had lost. The job skips them.
     #[serde(default)]
     pub(crate) deleted: u64,
     /// Total size of the messages or Parquet rows read, which cannot be derived from their offsets.

@@ -32,6 +32,7 @@ use super::{RECEIVERS_KEY, ReceiverHost, run_receiver, run_registrar};
 use crate::language::job::{Input, Job};
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe};
 use crate::runtime::environment::DriverOptions;
+use crate::runtime::probe::{Probe, ProbeRef};
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
 use crate::storage::register::{Register, RegisterStore};
@@ -146,13 +147,21 @@ impl Fixture {
 
     /// Runs one driver generation until `work` completes.
     async fn with_driver<T>(&self, work: impl Future<Output = T>) -> Result<T, EngineError> {
+        self.with_probed_driver(NoProbe, work).await
+    }
+
+    async fn with_probed_driver<T>(
+        &self,
+        probe: impl Probe,
+        work: impl Future<Output = T>,
+    ) -> Result<T, EngineError> {
         let job = self.load_job();
         let generation = self.register.next_generation();
         let mut engine = Box::new(Engine::new(EngineSetup {
             job: job.clone(),
             store: self.register.writer(generation),
             slots: LocalSlots::new(&job, Disk::VOLATILE, NoProbe),
-            probe: NoProbe,
+            probe: ProbeRef(&probe),
             disk: Disk::VOLATILE,
             generation,
             address: None,

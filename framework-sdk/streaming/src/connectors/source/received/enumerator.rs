@@ -410,10 +410,14 @@ impl WalEnumerator {
 
     fn report_loss(&mut self, problems: &ProblemTracker) {
         if let Some(loss) = self.skipped_loss.take() {
-            let message = format!("the job has skipped missing records, most recently {loss}");
-            let remedy = "send them as new requests if you can";
-            problems.raise_until_dismissed(RECORDS_LOST, &self.job.name, &message, remedy);
+            self.report_skipped(problems, &loss);
         }
+    }
+
+    pub(crate) fn report_skipped(&self, problems: &ProblemTracker, loss: &str) {
+        let message = format!("the job has skipped missing records, most recently {loss}");
+        let remedy = "send them as new requests if you can";
+        problems.raise_until_dismissed(RECORDS_LOST, &self.job.name, &message, remedy);
     }
 
     /// Returns why some input is unreadable, if any is, and logs it periodically.

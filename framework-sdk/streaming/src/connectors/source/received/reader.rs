@@ -30,11 +30,17 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct WalRangeReader {
     on_gap: OnGap,
     client: WalClient,
+    lost_records: u64,
 }
 
 impl WalRangeReader {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
-        Self { on_gap: receiver.on_gap, client: WalClient::of(job) }
+        Self { on_gap: receiver.on_gap, client: WalClient::of(job), lost_records: 0 }
+    }
+
+    /// Returns how many planned records it has skipped since the last call.
+    pub(crate) fn take_lost_records(&mut self) -> u64 {
+        std::mem::take(&mut self.lost_records)
     }
 
     /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.
@@ -67,6 +73,7 @@ impl WalRangeReader {
                         return Err(SourceError::LostLog { log, from, to });
                     }
                     warn!(log, from, to, missing.reason, "received records are lost; skipping them");
+                    self.lost_records += range.records;
                     return Ok(Vec::new());
                 }
 

@@ -31,8 +31,16 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     pub(super) fn report_deleted_offsets(&self, results: &[SlotResult]) {
         let deleted: u64 = results.iter().map(|result| result.deleted).sum();
-        if deleted > 0 {
-            report_gap(self.stalls.problems(), &self.setup.job.name, &format!("{deleted} planned offsets"));
+        if deleted == 0 {
+            return;
+        }
+
+        let problems = self.stalls.problems();
+        match &self.enumerator {
+            SplitEnumerator::Received(wals) => {
+                wals.report_skipped(problems, &format!("{deleted} of a planned batch"))
+            }
+            _ => report_gap(problems, &self.setup.job.name, &format!("{deleted} planned offsets")),
         }
     }
 

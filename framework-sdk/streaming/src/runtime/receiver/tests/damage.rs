@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::*;
+use crate::runtime::probe::{Point, Stopped};
 use crate::storage::Disk;
 use crate::storage::wal::block::encode;
 use crate::storage::wal::store::WalStore;
@@ -151,4 +152,33 @@ async fn an_open_wal_that_is_truncated_on_both_disks_while_no_receiver_runs_stop
     start_both(&mut fixture).await;
     let error = fixture.with_driver(sleep(TIMEOUT)).await.unwrap_err().to_string();
     assert!(error.contains("of WAL 0-x-y were acknowledged"), "{error}");
+}
+
+/// Corrupts these replicas once the first batch is planned.
+struct DamageAfterPlan([PathBuf; 2]);
+
+impl Probe for DamageAfterPlan {
+    async fn reach(&self, point: Point, batch: u64) -> Result<(), Stopped> {
+        if point == Point::Planned && batch == 1 {
+            self.0.iter().for_each(|path| flip_record(path, 2));
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_records_that_are_skipped_raise_a_problem() {
+    if !tepui_testkit::require_ci_tier() {
+        return;
+    }
+
+    let mut fixture = Fixture::new("kind = 'http'\non_gap = 'skip'");
+    let probe = DamageAfterPlan(write_wal(&fixture, 0));
+    start_both(&mut fixture).await;
+
+    let reported = wait_until("the problem", async || {
+        let register = fixture.register.writer(0).get().await.unwrap().unwrap();
+        String::from_utf8_lossy(&register.value).contains("of a planned batch")
+    });
+    fixture.with_probed_driver(probe, reported).await.unwrap();
 }
