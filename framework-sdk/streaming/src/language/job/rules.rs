@@ -136,7 +136,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         correction: Correction::DatePatterns,
         since: Rules::V4,
         summary: "a date pattern that repeats or confuses fields is refused",
-        affects: |job| job.usage.pattern_mistake.is_some(),
+        affects: |job| !job.usage.pattern_mistakes.is_empty(),
     },
     CorrectionRow {
         correction: Correction::ParquetMapValues,

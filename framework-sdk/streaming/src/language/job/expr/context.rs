@@ -2,7 +2,7 @@
 //! besides their types. It follows the columns through the operators and the aggregation.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::cast::{CastSize, CastTarget};
 use super::parser::parse_term;
@@ -19,8 +19,8 @@ pub(crate) struct Usage {
     pub(crate) zone: bool,
     /// A column got more than six places.
     pub(crate) scale: bool,
-    /// The first mistake in a date pattern.
-    pub(crate) pattern_mistake: Option<String>,
+    /// The mistakes in date patterns.
+    pub(crate) pattern_mistakes: BTreeSet<String>,
 }
 
 #[derive(Clone, Default)]

@@ -63,7 +63,7 @@ impl Job {
     pub fn expression_warnings(&self) -> Vec<String> {
         [
             self.check_expressions(find_warnings),
-            Vec::from_iter(self.usage.pattern_mistake.clone()),
+            Vec::from_iter(self.usage.pattern_mistakes.clone()),
             self.check_projections(),
             self.check_order_of_elements(),
             self.group_warnings(),
@@ -93,8 +93,8 @@ impl Job {
     /// Returns a mistake that keeps a new job from running. It is no validation error, because a job that an earlier
     /// release has begun with it must still resume.
     pub(crate) fn expression_error(&self) -> Option<String> {
-        if self.rules.applies(Correction::DatePatterns) && self.usage.pattern_mistake.is_some() {
-            return self.usage.pattern_mistake.clone();
+        if self.rules.applies(Correction::DatePatterns) && !self.usage.pattern_mistakes.is_empty() {
+            return Some(Vec::from_iter(self.usage.pattern_mistakes.clone()).join("; "));
         }
         self.check_expressions(|text, columns, _| Vec::from_iter(find_misquoted_test(text, columns))).pop()
     }

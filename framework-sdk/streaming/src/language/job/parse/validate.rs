@@ -124,8 +124,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let mut context = Context::new(rules, zone.clone());
     for notation in tables.iter_mut().map(|table| &mut table.notation).chain([&mut source.notation]) {
         notation.set_default_zone(declared_zone.as_ref());
-        let usage = context.usage.get_mut();
-        usage.pattern_mistake = notation.find_pattern_mistake().or(usage.pattern_mistake.take());
+        context.usage.get_mut().pattern_mistakes.extend(notation.list_pattern_mistakes());
     }
 
     let operators = root.sections("operators", MAX_OPERATORS, |section| {

@@ -27,7 +27,11 @@ impl<S, X, P> Engine<S, X, P> {
             names.join(", ")
         );
         let has_scales = self.setup.job.rules.applies(Correction::DeclaredScale);
-        let types = if has_scales { "`decimal(38,18)` or `double precision`" } else { "`double precision`" };
+        let types = if has_scales {
+            "`double precision`, or to `decimal(38,18)` if 18 places are enough"
+        } else {
+            "`double precision`"
+        };
         let remedy = format!(
             "cast the result to {types}; if 0 is right, ask for it with `round(…, 6)`; if this problem outlasts the \
              change, run `tepui stream dismiss {} {}`",

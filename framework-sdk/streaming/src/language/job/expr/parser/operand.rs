@@ -134,7 +134,7 @@ impl Parser<'_> {
         }
         self.differences.extend(find_time_difference(name, &arguments));
         if let Some(mistake) = find_pattern_mistake(name, &arguments) {
-            self.context.usage.borrow_mut().pattern_mistake.get_or_insert(format!("`{name}`: {mistake}"));
+            self.context.usage.borrow_mut().pattern_mistakes.insert(format!("`{name}`: {mistake}"));
         }
         self.resolve_in_zone(&name.replacen("jsonb", "json", 1), arguments)
     }

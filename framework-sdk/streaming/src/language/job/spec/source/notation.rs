@@ -138,8 +138,8 @@ impl Notation {
         self.zone.as_ref().or(only).cloned()
     }
 
-    pub(crate) fn find_pattern_mistake(&self) -> Option<String> {
-        self.times.iter().find_map(|(column, parser)| {
+    pub(crate) fn list_pattern_mistakes(&self) -> impl Iterator<Item = String> {
+        self.times.iter().filter_map(|(column, parser)| {
             let mistake = check_strftime(&parser.name, Purpose::Reading)?;
             Some(format!("the `format` of column `{column}`: {mistake}"))
         })

@@ -113,6 +113,10 @@ fn a_pattern_that_repeats_a_field_keeps_only_a_new_job_from_running() {
         assert_eq!(job.with_rules(Rules::V3).expression_error(), None);
     }
 
-    let job = parse_with_source("event_time = { column = 't', format = '%d %b %Y %H.%m' }", "t");
-    assert!(job.expression_error().unwrap().contains("column `t`"));
+    let job = parse_with_source(
+        "event_time = { column = 't', format = '%d %b %Y %H.%m' }",
+        "to_char(t, 'HH24:MM')",
+    );
+    let error = job.expression_error().unwrap();
+    assert!(error.contains("column `t`") && error.contains("`to_char`"), "{error}");
 }
