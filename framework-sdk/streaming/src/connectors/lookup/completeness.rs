@@ -64,6 +64,9 @@ impl FileEvidence {
         let Some(previous) = self.previous else { return Ok(()) };
         match content {
             _ if self.settle_time.is_zero() => Ok(()),
+            Some(table) if table.rows == 0 && previous.rows > 0 && !self.is_replaced => {
+                Err(Incomplete::Empty)
+            }
             Some(table) if table.rows < previous.rows && self.is_cut(table) && !self.is_replaced => {
                 Err(Incomplete::Cut)
             }

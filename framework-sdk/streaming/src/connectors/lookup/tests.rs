@@ -86,7 +86,9 @@ fn a_version_that_keeps_every_key_is_used_at_once() {
 #[test]
 fn a_smaller_table_is_used_once_nothing_suggests_that_it_is_partial() {
     let mut fixture = Fixture::new();
-    for (text, reason) in [("", Incomplete::Empty), ("key,x\n2,b", Incomplete::Cut)] {
+    for (text, reason) in
+        [("", Incomplete::Empty), ("key,x\n", Incomplete::Empty), ("key,x\n2,b", Incomplete::Cut)]
+    {
         fixture.write(text);
         assert_eq!(fixture.poll_after(3600), Ok(Some(reason)));
     }

@@ -112,7 +112,8 @@ impl<'a> Datum<'a> {
 
     /// Gives the Protobuf field with these `numbers`, and its parents, the names in `path`.
     pub(super) fn rename(&mut self, numbers: &[u32], path: &str) {
-        let (Self::Record(members), [number, inner_numbers @ ..]) = (self, numbers) else { return };
+        let Self::Record(members) = self else { return };
+        let [number, inner_numbers @ ..] = numbers else { return };
         let Some(index) = members.iter().position(|member| member.number == *number) else { return };
         let (name, inner_path) = path.split_once('.').unwrap_or((path, ""));
 

@@ -59,7 +59,7 @@ impl ProtobufSchema {
     pub(super) fn compile(texts: &SchemaTexts, counts_maps: Option<bool>) -> Result<Self, SchemaError> {
         let root = proto_files::compile(texts)?;
         // Confluent's library lets a schema without types stand for the one that it imports publicly.
-        let imported = root.public_dependencies().next().filter(|_| root.messages().len() == 0);
+        let imported = if root.messages().len() == 0 { root.public_dependencies().next() } else { None };
         let file = imported.unwrap_or(root);
 
         // All writers count the types of maps in a schema that spells them out.

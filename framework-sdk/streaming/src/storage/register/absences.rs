@@ -73,20 +73,12 @@ pub(crate) struct MemberGaps {
     pub(crate) end: u64,
     pub(crate) first_run: u64,
     pub(crate) last_run: u64,
-    pub(crate) longest_run: u64,
 }
 
 impl MemberGaps {
     /// Adds the record at `index`, which follows all others.
     pub(crate) fn push(&mut self, index: u64) {
-        self.append(Self {
-            records: 1,
-            start: index,
-            end: index + 1,
-            first_run: 1,
-            last_run: 1,
-            longest_run: 1,
-        });
+        self.append(Self { records: 1, start: index, end: index + 1, first_run: 1, last_run: 1 });
     }
 
     fn append(&mut self, mut later: Self) {
@@ -103,13 +95,11 @@ impl MemberGaps {
             if later.last_run == later.records {
                 later.last_run = joined;
             }
-            self.longest_run = self.longest_run.max(joined);
         }
 
         self.records += later.records;
         self.end = later.end;
         self.last_run = later.last_run;
-        self.longest_run = self.longest_run.max(later.longest_run);
     }
 }
 
@@ -197,8 +187,8 @@ mod tests {
             }
             prop_assert_eq!(&merged, &count(&absent));
 
-            let longest = absent.split(|is_absent| !is_absent).map(<[bool]>::len).max().unwrap();
-            prop_assert_eq!(merged.gaps.get("a").map_or(0, |gaps| gaps.longest_run), longest as u64);
+            let last = absent.rsplit(|is_absent| !is_absent).map(<[bool]>::len).find(|run| *run > 0).unwrap_or(0);
+            prop_assert_eq!(merged.gaps.get("a").map_or(0, |gaps| gaps.last_run), last as u64);
         }
     }
 }

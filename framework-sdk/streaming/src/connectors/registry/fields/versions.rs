@@ -29,6 +29,7 @@ impl PartSample {
 
     /// Returns the index of the field that the last writer has under this name and number.
     pub(super) fn find_known(&self, name: &str, number: Option<&str>) -> Option<usize> {
+        let number = if self.is_debezium { None } else { number };
         let by_number = number.zip(self.writers.last()).and_then(|(number, current)| {
             self.fields.iter().position(|field| {
                 field.writers.iter().any(|(writer, known)| {
@@ -39,7 +40,7 @@ impl PartSample {
 
         let has_name =
             |field: &SampledField| field.name == name || field.aliases.iter().any(|alias| alias == name);
-        by_number.filter(|_| !self.is_debezium).or_else(|| self.fields.iter().position(has_name))
+        by_number.or_else(|| self.fields.iter().position(has_name))
     }
 
     /// Completes the fields, once all writers are added.

@@ -250,7 +250,10 @@ impl JsonDecoder {
     fn resolve_aliases(&self, found: &mut Members<'_>) {
         let width = self.seen.len();
         for (column, alias) in self.aliased_columns.iter().zip(&self.first_indices[width..]) {
-            found[*column] = found[*column].or(found[*alias]);
+            // During a migration, a producer may write null under one name and the value under the other.
+            if found[*column].is_none_or(|member| member == "null") {
+                found[*column] = found[*alias].or(found[*column]);
+            }
         }
         found.truncate(width);
     }
@@ -464,6 +467,16 @@ mod tests {
             }
         }
         assert!(hits > 100, "{hits}");
+    }
+
+    #[test]
+    fn an_alias_replaces_a_missing_or_null_member() {
+        let decoder = JsonDecoder::new(["a"]).with_aliases(&[("a".to_owned(), vec!["b".to_owned()])].into());
+        for (object, expected) in
+            [(r#"{"a":1,"b":2}"#, "1"), (r#"{"a":null,"b":2}"#, "2"), (r#"{"a":null}"#, "null")]
+        {
+            assert_eq!(decoder.members_of_str(object).unwrap()[..], [Some(expected)]);
+        }
     }
 
     #[test]

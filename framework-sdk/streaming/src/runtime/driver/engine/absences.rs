@@ -17,8 +17,6 @@ const MEMBER_REMEDY: &str = "if it has another name, add that to the column's `a
                              the column `optional = true`";
 /// This many consecutive records with or without a member are no coincidence.
 const MIN_RUN: u64 = 20;
-/// A member that this many records have had is not sparse, even if its producers then drop it one by one.
-const MIN_RELIABLE_RUN: u64 = 1000;
 /// Maximum number of message types whose fields are remembered.
 const MAX_TYPES: usize = 64;
 
@@ -121,33 +119,45 @@ fn judge_members(
     });
 
     // A receiver has acknowledged its records, and one sender must not stop the job for the others.
-    let has_disappeared = |gaps: &MemberGaps| {
-        let run = if gaps.start >= MIN_RELIABLE_RUN { gaps.longest_run } else { gaps.first_run };
-        gaps.start >= MIN_RUN && run >= MIN_RUN
-    };
     if !matches!(source.input, Input::Received(_))
         && let Some((column, gaps)) = tally.gaps.iter().find(|(_, gaps)| has_disappeared(gaps))
     {
         return Err(SlotFailure::fatal(format!(
-            "the JSON member `{column}` was in each of the first {} records, and is now missing from {} in a row \
+            "the JSON member `{column}` was in each of the first {} records, and is now missing from {} \
              ({} already committed with null); {MEMBER_REMEDY}",
             gaps.start,
-            gaps.longest_run,
+            gaps.records,
             committed.gaps.get(column).map_or(0, |gaps| gaps.records)
         )));
     }
 
     let suspect = tally.gaps.iter().find(|(_, gaps)| is_overdue(gaps, tally.records));
     let message = suspect.map(|(column, gaps)| {
-        let records = format_count(gaps.last_run, "record");
-        format!("the JSON member `{column}` is missing from the last {records}, and is read as null")
+        let records = format_count(gaps.records, "record");
+        format!(
+            "the JSON member `{column}` has been missing from {records}, also lately, and is read as null"
+        )
     });
     problems.set(MISSING_MEMBER, message.as_deref(), MEMBER_REMEDY);
     Ok(())
 }
 
+/// Returns whether a member that the first records had has been dropped, by all producers at once or one by one.
+fn has_disappeared(gaps: &MemberGaps) -> bool {
+    if gaps.start < MIN_RUN || gaps.records < MIN_RUN {
+        return false;
+    }
+
+    // If it had always been this sparse, many of the first records would have lacked it too.
+    let missing_share = gaps.records as f64 / (gaps.end - gaps.start) as f64;
+    gaps.first_run >= MIN_RUN || gaps.start as f64 * missing_share >= MIN_RUN as f64
+}
+
 /// Returns whether the last of `records` lack a member for longer than its earlier frequency explains.
 fn is_overdue(gaps: &MemberGaps, records: u64) -> bool {
+    if has_disappeared(gaps) && records - gaps.end < MIN_RUN {
+        return true;
+    }
     if gaps.end < records {
         return false;
     }
@@ -195,6 +205,17 @@ pub(super) fn describe(job: &Job, extension: &RegisterExtension) -> Vec<String> 
 mod tests {
     use super::*;
     use crate::storage::register::WriterFields;
+
+    #[test]
+    fn a_rolling_rename_is_told_from_a_sparse_member() {
+        for (start, step, expected) in [(100, 2, true), (100, 50, false), (3, 2, false)] {
+            let mut gaps = MemberGaps::default();
+            for index in 0..30 {
+                gaps.push(start + index * step);
+            }
+            assert_eq!(has_disappeared(&gaps), expected, "{start} {step}");
+        }
+    }
 
     #[test]
     fn only_a_later_schema_removes_a_field_and_is_reported_once() {

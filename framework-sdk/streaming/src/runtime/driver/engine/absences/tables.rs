@@ -71,7 +71,7 @@ pub(super) fn judge(
     problems.set(
         INCOMPLETE,
         message.as_deref(),
-        "write the whole file, up to its last line break, and close it",
+        "write the whole file, up to its last line break, and close it; rename a table without rows into place",
     );
 
     let diverged = tables.iter().find(|(_, table)| table.diverged_at_ms > Some(now_ms - AGREEMENT_MS));
