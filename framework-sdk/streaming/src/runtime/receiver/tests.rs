@@ -227,8 +227,15 @@ impl Fixture {
     }
 
     async fn committed(&self) -> Register {
-        let found = self.register.writer(0).get().await.unwrap().unwrap();
-        serde_json::from_slice(&found.value).unwrap()
+        // The driver may sweep a spilled part between the two reads.
+        let wait = Wait::up_to(TIMEOUT);
+        loop {
+            let found = self.register.writer(0).get().await.unwrap().unwrap();
+            match crate::storage::register::decode(&found.value, &self.job.checkpoint.state_dir()) {
+                Ok((register, _)) => return register,
+                Err(error) => wait.retry(|| error.to_string()).await.unwrap(),
+            }
+        }
     }
 
     /// Sends one record to this agent's receiver, retrying until it is acknowledged.
