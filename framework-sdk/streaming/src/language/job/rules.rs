@@ -200,7 +200,7 @@ impl Rules {
         if rules.is_none() {
             root.report("rules", "must be 3 or 4; without the key, a job keeps the rules of its position");
         }
-        rules.filter(|_| is_set)
+        if is_set { rules } else { None }
     }
 
     /// Returns the corrections that `job` would gain by moving from these rules to `newer`.

@@ -82,7 +82,8 @@ impl LocalProgress {
             self.outcome.guessed_column = self.order.guessed_column;
         }
 
-        let (Some(start_ms), Some(mark)) = (self.order.start_ms, self.order.previous) else { return };
+        let Some(start_ms) = self.order.start_ms else { return };
+        let Some(mark) = self.order.previous else { return };
         self.starts.push((split.to_owned(), start_ms));
         self.outcome.marks.insert(split.to_owned(), mark);
     }
@@ -95,8 +96,8 @@ impl LocalProgress {
 impl SlotRunner {
     /// Processes the slot's ranges, a second time if their local times turn out to depend on earlier slots.
     pub(super) fn read_in_order(&mut self, task: &SlotTask) -> Result<SlotProgress, SlotFailure> {
-        let (Some(history), Some((_, zone))) = (&task.local_history, self.job.source.find_local_clock())
-        else {
+        let Some(history) = &task.local_history else { return self.read_ranges(task, LocalMarks::new()) };
+        let Some((_, zone)) = self.job.source.find_local_clock() else {
             return self.read_ranges(task, LocalMarks::new());
         };
 

@@ -104,7 +104,10 @@ fn round_to_decimal(number: &serde_json::Number, kind: Type) -> Option<Value> {
 /// Parses a decimal in the range of those that expressions compute, which a function may pass on.
 fn parse_computed(text: &str, kind: Type) -> Option<Value> {
     let units = parse_units(text, kind.places())?;
-    kind.to_decimal(units).filter(|_| kind != Type::Decimal || units.abs() < COMPUTED_LIMIT)
+    if kind == Type::Decimal && units.abs() >= COMPUTED_LIMIT {
+        return None;
+    }
+    kind.to_decimal(units)
 }
 
 /// Returns the mismatches between record type `T` and `columns`. With `require_all`, every column must have a field.

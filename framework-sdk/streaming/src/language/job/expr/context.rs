@@ -80,7 +80,9 @@ impl Context {
         for value in &aggregate.values {
             let counts =
                 matches!(value.function, AggregateFunction::Count | AggregateFunction::CountDistinct);
-            if let Some(input) = value.column.as_ref().filter(|_| !counts) {
+            if let Some(input) = &value.column
+                && !counts
+            {
                 facts.insert(value.name.clone(), self.facts_of(&input.name));
             }
         }
