@@ -79,6 +79,9 @@ impl WatermarkReset {
         effects.push(
             "records that were late are not read again; those that were kept are dead letters".to_owned(),
         );
+        effects.push(
+            "to count them, pause the producers, reset, and send them before any newer record".to_owned(),
+        );
         effects
     }
 

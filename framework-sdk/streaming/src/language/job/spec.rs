@@ -242,7 +242,11 @@ impl Job {
 
     /// Returns how many bytes of late records the job keeps, if it keeps them by default.
     pub(crate) fn find_late_bound(&self) -> Option<u64> {
-        self.find_default_late_bound().filter(|_| self.rules.applies(super::Correction::KeptLateRecords))
+        if self.rules.applies(super::Correction::KeptLateRecords) {
+            self.find_default_late_bound()
+        } else {
+            None
+        }
     }
 
     /// Like [`Self::find_late_bound`], whatever the job's rules.

@@ -43,7 +43,7 @@ impl ClaimTable {
         }
 
         for (name, times) in producers {
-            let Some(last_ms) = times.last_ms else { continue };
+            let Some(last_ms) = times.counted_ms.last().copied() else { continue };
             let earlier_ms = self.by_producer.get(*name).map(|claim| claim.time_ms);
             let recent_ms: Vec<i64> =
                 earlier_ms.into_iter().chain(times.counted_ms.iter().copied()).collect();
@@ -55,6 +55,12 @@ impl ClaimTable {
                 recent_ms.iter().copied().rfind(|time| *time != last_ms).filter(|time| *time <= time_ms);
             self.by_producer.insert((*name).clone(), Claim { time_ms, previous_ms });
         }
+
+        // A filtered record claims nothing, but can contradict its producer's claim.
+        self.by_producer.retain(|name, claim| {
+            let last_ms = producers.get(&name).and_then(|times| times.last_ms);
+            last_ms.is_none_or(|last_ms| claim.time_ms <= last_ms.saturating_add(policy.delay_ms))
+        });
 
         let ceiling_ms = policy.find_ceiling(batch.clock_ms);
         let mut claims = Vec::from_iter(std::mem::take(&mut self.by_producer));

@@ -49,10 +49,15 @@ impl TimeEstimate {
         let is_ahead = find_majority(&sorted) > Some(ceiling_ms.saturating_add(MAX_CLOCK_SKEW_MS));
         self.ahead_at = is_ahead.then(|| self.ahead_at.unwrap_or(batch.running_ms));
 
-        // A producer with a fast clock has come as far as the wall clock. That is not so for a burst, or for a backlog.
+        // A producer with a fast clock advances with the wall clock. That is not so for a burst, or for a backlog.
         let is_burst = is_ahead && !self.stays_ahead(policy, batch);
         let voters = if batch.has_backlog || is_burst { plausible } else { &sorted };
-        let majority_ms = find_majority(voters).map(|time| time.min(ceiling_ms));
+        let majority_ms = find_majority(voters).map(|time_ms| {
+            // The more wrong the clock is, the more room it leaves for producers that lag.
+            let margin_ms =
+                if is_ahead { time_ms.saturating_sub(ceiling_ms).clamp(0, policy.max_lag_ms) } else { 0 };
+            time_ms.min(ceiling_ms).saturating_sub(margin_ms)
+        });
 
         let start_ms = self.find_start(plausible, policy, batch).max(majority_ms);
         let step_ms = self.find_ordinary_step(plausible).max(policy.delay_ms);

@@ -57,7 +57,11 @@ pub(crate) struct WatermarkPolicy {
 impl WatermarkPolicy {
     /// Returns `None` if no result depends on a watermark of event time, or if the times are generated.
     pub(crate) fn new(job: &Job) -> Option<Self> {
-        let time = job.source.event_time.as_ref().filter(|_| job.uses_watermark())?;
+        if !job.uses_watermark() {
+            return None;
+        }
+
+        let time = job.source.event_time.as_ref()?;
         let kind = match job.source.input {
             Input::Files(_) => ProducerKind::File,
             Input::Kafka(_) => ProducerKind::Partition,

@@ -96,25 +96,24 @@ fn a_jump_is_followed_once_most_records_have_made_it() {
 }
 
 #[test]
-fn a_last_record_that_jumps_or_is_filtered_only_closes_windows_and_only_after_a_wait() {
-    for last in [counted("t-0", &[HOUR]), filtered("t-0", HOUR)] {
+fn a_last_record_that_jumps_closes_windows_after_a_wait_unless_it_is_filtered() {
+    let claim = claims::Claim { time_ms: HOUR, previous_ms: Some(0) };
+    for (last, expected) in [(counted("t-0", &[HOUR]), Some(claim)), (filtered("t-0", HOUR), None)] {
         let mut stream = Stream::new(TOPIC);
         stream.commit(&[counted("t-0", &[0, 0]), last]);
         assert_eq!(stream.run(29, |_| Vec::new()).claim, None);
-        assert_eq!(
-            stream.run(1, |_| Vec::new()).claim,
-            Some(claims::Claim { time_ms: HOUR, previous_ms: Some(0) })
-        );
+        assert_eq!(stream.run(1, |_| Vec::new()).claim, expected);
         assert_eq!(stream.batch.watermark_ms, Some(0));
     }
 }
 
 #[test]
 fn the_watermark_passes_the_clock_only_if_the_job_allows_it() {
-    for (setting, lag_ms) in [("", 0), ("event_time.allow_future = true", -2 * HOUR)] {
+    for (setting, lag_ms) in [("", HOUR), ("event_time.allow_future = true", -2 * HOUR)] {
         let mut stream = Stream::new(&format!("{TOPIC}\n{setting}"));
         let progress = stream.run(50, |now| vec![counted("t-0", &[now + 2 * HOUR])]);
-        assert_eq!(progress.holder, (lag_ms == 0).then_some(Holder::Clock));
+        assert_eq!(progress.holder, (lag_ms > 0).then_some(Holder::Clock));
+        assert_eq!(progress.fast_producer.is_some(), lag_ms > 0);
         assert_eq!(stream.measure_lag(), lag_ms);
     }
 }

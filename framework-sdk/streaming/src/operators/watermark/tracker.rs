@@ -55,6 +55,8 @@ pub(crate) struct EventProgress {
     pub(crate) holder: Option<Holder>,
     /// The slowest of the producers that are no longer waited for.
     pub(crate) slow_producer: Option<String>,
+    /// An active producer whose last record was far ahead of the wall clock.
+    pub(crate) fast_producer: Option<String>,
 }
 
 /// What keeps the watermark from following the latest record, by the name of a split or producer.
@@ -187,8 +189,7 @@ impl WatermarkTracker {
         let mut active = self.list_active(policy, batch);
         let passed = self.count_slow(&active, policy, batch);
         // If all are behind the watermark, the watermark is more likely to be wrong.
-        let slow_producer =
-            active[..passed].first().filter(|_| passed < active.len()).map(|(_, name)| (*name).to_owned());
+        let slow_producer = (1..active.len()).contains(&passed).then(|| active[0].1.to_owned());
         active.drain(..passed);
 
         let unread = batch.unread.iter().filter(|(split, _)| !self.is_keeping_up(split, policy, batch));
@@ -206,10 +207,11 @@ impl WatermarkTracker {
         let has_waited = |since: i64| !policy.is_finite && batch.running_ms - since >= policy.idle_ms;
 
         // Without a hold, the producer that was ahead may have been wrong, and the others may return.
-        let reached_ms = self.latest_ms().min(limit_ms).filter(|_| hold.is_some() || policy.idle_ms == 0);
-        let uncounted_ms = self.uncounted_ms.filter(|_| has_waited(self.counted_at));
+        let reached_ms =
+            if hold.is_some() || policy.idle_ms == 0 { self.latest_ms().min(limit_ms) } else { None };
+        let uncounted_ms = if has_waited(self.counted_at) { self.uncounted_ms } else { None };
         let closing_ms = self.latest_ms().max(uncounted_ms).min(limit_ms);
-        let claim = self.claims.find_latest().filter(|_| has_waited(self.seen_at));
+        let claim = if has_waited(self.seen_at) { self.claims.find_latest() } else { None };
         let claim = claim.zip(limit_ms).map(|(claim, limit_ms)| Claim {
             time_ms: claim.time_ms.min(limit_ms),
             previous_ms: claim.previous_ms.max(self.latest_ms()),
@@ -221,7 +223,11 @@ impl WatermarkTracker {
         } else {
             hold.filter(|(held_ms, _)| *held_ms < furthest_ms).map(|(_, holder)| holder)
         };
-        EventProgress { reached_ms, closing_ms, claim, holder, slow_producer }
+
+        let is_fast =
+            |name: &&str| self.producers[*name].last_ms > ceiling_ms.saturating_add(MAX_CLOCK_SKEW_MS);
+        let fast_producer = active.iter().map(|(_, name)| *name).find(is_fast).map(str::to_owned);
+        EventProgress { reached_ms, closing_ms, claim, holder, slow_producer, fast_producer }
     }
 
     fn update_times(
@@ -436,12 +442,19 @@ impl Producer {
     }
 
     fn find_hold(&self, policy: &WatermarkPolicy, batch: &BatchContext<'_>) -> i64 {
+        if self.time.stays_ahead(policy, batch) {
+            return self.last_ms;
+        }
+
         let earliest_ms = self.seen_ms.iter().copied().fold(self.last_ms, i64::min);
         let own_ms = self.time.confirmed_ms.unwrap_or(earliest_ms);
 
         // Without its filtered records, it would be idle by now and hold nothing.
         let is_quiet = batch.running_ms - self.counted_at >= policy.idle_ms;
-        self.find_uncounted(policy, batch).filter(|_| is_quiet).map_or(own_ms, |time_ms| time_ms.max(own_ms))
+        match self.find_uncounted(policy, batch) {
+            Some(time_ms) if is_quiet => time_ms.max(own_ms),
+            _ => own_ms,
+        }
     }
 
     /// Returns how far most of its records have come since the last counted one.

@@ -21,7 +21,10 @@ impl<S, X, P> Engine<S, X, P> {
 
         let mut notes =
             Vec::from_iter(late_note(job, register.totals.dropped_late, extension.kept_late.lost));
-        notes.extend(self.describe_holder().filter(|_| !register.finished));
+        notes.extend(self.describe_fast_producer());
+        if !register.finished && !extension.holds_watermark {
+            notes.extend(self.describe_holder());
+        }
         notes.extend(drift::describe(&extension.drift));
         let absent = extension.absent_columns.iter().flatten().map(String::as_str);
         let required: Vec<_> = absent.filter(|name| !job.source.optional_columns.contains(*name)).collect();
@@ -92,7 +95,9 @@ fn late_note(job: &Job, late: u64, lost: u64) -> Option<String> {
         OnLate::Drop if job.source.finite => {
             "to count all records, run a new job without `source.event_time.watermark_delay`"
         }
-        OnLate::DeadLetter if job.checkpoint.is_in_cluster() => "see `tepui stream dead-letters`",
+        OnLate::DeadLetter if job.checkpoint.is_in_cluster() => {
+            "until a purge, see `tepui stream dead-letters`"
+        }
         OnLate::DeadLetter => "see dead-letters/ in the checkpoint directory",
         OnLate::Drop => {
             "in `source.event_time`, `on_late = \"dead_letter\"` keeps such records, and a longer \

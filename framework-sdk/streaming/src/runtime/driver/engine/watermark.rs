@@ -130,7 +130,9 @@ impl<S, X, P> Engine<S, X, P> {
         let planned = self.register.planned_position();
         let split_times =
             tracker.observe(&reports, &policy, &self.build_context(&planned, plan.batch_time_ms, stamp));
-        if let Some(first) = results.first_mut().filter(|_| waits_for_backlog(job)) {
+        if let Some(first) = results.first_mut()
+            && waits_for_backlog(job)
+        {
             first.newest_ms = split_times;
         }
 
@@ -161,7 +163,7 @@ impl<S, X, P> Engine<S, X, P> {
 
     /// Returns the note on what holds the watermark.
     pub(super) fn describe_holder(&self) -> Option<String> {
-        let policy = WatermarkPolicy::new(&self.setup.job).filter(|_| !self.extension.holds_watermark)?;
+        let policy = WatermarkPolicy::new(&self.setup.job)?;
         let Some(holder) = &self.time.progress.holder else { return self.describe_open_windows() };
         let holder = match holder {
             Holder::Backlog(split) if split == UNSEEN_KEY => {
@@ -173,6 +175,12 @@ impl<S, X, P> Engine<S, X, P> {
             Holder::Arrival(name) => format!("input that may follow the new {}", policy.describe(name)),
         };
         Some(format!("the watermark waits for {holder}"))
+    }
+
+    pub(super) fn describe_fast_producer(&self) -> Option<String> {
+        let producer =
+            WatermarkPolicy::new(&self.setup.job)?.describe(self.time.progress.fast_producer.as_ref()?);
+        Some(format!("{producer} has event times ahead of the clock, which the watermark does not follow"))
     }
 
     /// Returns a note if all producers are idle, and only a later record can close the last windows.
