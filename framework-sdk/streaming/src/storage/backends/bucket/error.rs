@@ -201,6 +201,9 @@ impl BucketError {
         };
 
         Some(match (self.status(), self.code()) {
+            (_, "InvalidBucketName" | "KeyTooLongError" | "XMinioInvalidObjectName") => {
+                format!("the length and the characters of {}", name("path"))
+            }
             (_, "RequestTimeTooSkewed") => "the clock of this host".to_owned(),
             (_, code) if code.starts_with("KMS.") => "the KMS key and its policy".to_owned(),
             (Some(StatusCode::FORBIDDEN), _) | (_, "AccessDenied") => credentials(),

@@ -112,7 +112,9 @@ impl<'a> Profiles<'a> {
         let has_keys = settings.contains_key("aws_access_key_id");
 
         // The keys of a source profile precede its role, so a profile can be its own source.
-        if let Some(role) = settings.get("role_arn").filter(|_| depth == 0 || !has_keys) {
+        if let Some(role) = settings.get("role_arn")
+            && (depth == 0 || !has_keys)
+        {
             return self.resolve_role(profile, role, config, region, depth);
         }
         if settings.contains_key("sso_role_name") {
@@ -264,8 +266,10 @@ pub(super) fn parse_sections(text: &str) -> BTreeMap<String, Settings> {
             outer = None;
             continue;
         }
-        let Some((name, value)) = line.split_once(['=', ':']).filter(|_| !line.starts_with(['#', ';']))
-        else {
+        if line.starts_with(['#', ';']) {
+            continue;
+        }
+        let Some((name, value)) = line.split_once(['=', ':']) else {
             continue;
         };
 

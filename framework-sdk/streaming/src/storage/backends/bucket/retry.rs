@@ -132,7 +132,7 @@ impl Bucket {
         let key = object_key(path)?;
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut streak = FailureStreak::default();
-        let mut is_logged = false;
+        let mut failures = 0_u64;
         if let Some(stalls) = self.stalls.get() {
             stalls.begin(self.stall_reason());
         }
@@ -149,9 +149,10 @@ impl Bucket {
             }
 
             self.report_wait(path, &reason);
-            if !is_logged && error.classify() != ErrorClass::Permanent {
+            // A single failure is routine: the server may have closed an idle connection.
+            failures += 1;
+            if failures == 2 && error.classify() != ErrorClass::Permanent {
                 warn!(?path, reason, "bucket request failed; retrying");
-                is_logged = true;
             }
             std::thread::sleep(backoff.next(rand::random()));
         };
@@ -187,7 +188,9 @@ impl Bucket {
 
     fn client(&self) -> Result<S3Client, BucketError> {
         let mut slot = lock(&self.slot);
-        if let Some(client) = slot.client.as_ref().filter(|_| !slot.is_stale) {
+        if !slot.is_stale
+            && let Some(client) = &slot.client
+        {
             return Ok(client.clone());
         }
 

@@ -45,7 +45,7 @@ fn even_a_driver_gives_up_what_cannot_succeed() {
     for (status, code, expected) in [
         (403, "InvalidObjectState", "archived; restore it"),
         (301, "PermanentRedirect", "check `checkpoint.region`"),
-        (400, "KeyTooLongError", "KeyTooLongError"),
+        (400, "KeyTooLongError", "characters of `checkpoint.path`"),
         (413, "", "its proxies"),
     ] {
         let (mock, bucket) = start();
