@@ -228,7 +228,7 @@ impl Worker {
                     debug!(batch = task.batch, slot = task.slot, "slot started");
                     let (sender, decision) = oneshot::channel();
                     decisions.insert(task.attempt.clone(), sender);
-                    slots.spawn(Arc::clone(&runners).run_slot(task, decision, responses.clone()));
+                    slots.spawn(Arc::clone(&runners).run_slot(*task, decision, responses.clone()));
                 }
                 ToExecutor::Run { task } => {
                     return SessionEnd::Lost(format!("received a task of generation {}", task.generation));

@@ -75,7 +75,7 @@ pub(crate) enum ToExecutor {
     },
     Ping,
     Run {
-        task: SlotTask,
+        task: Box<SlotTask>,
     },
     /// Continues an attempt that has sent `Keys`.
     Duplicates {

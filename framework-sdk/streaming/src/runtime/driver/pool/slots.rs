@@ -109,7 +109,7 @@ impl<P: Probe> PoolSlots<P> {
             let Some(executor) = self.executors.get_mut(&connection) else { continue };
             debug!(executor = executor.name, batch = task.batch, slot = task.slot, "slot started");
             executor.running.insert(task.attempt.clone());
-            if executor.outbox.try_send(ToExecutor::Run { task }).is_err() {
+            if executor.outbox.try_send(ToExecutor::Run { task: Box::new(task) }).is_err() {
                 // The queue is full or closed. Either way the executor is unusable, and its connection will end.
                 self.remove_executor(connection, scheduler);
             }
