@@ -2,7 +2,7 @@
 //! standard error.
 
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -123,7 +123,8 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
             () = tokio::time::sleep(REFRESH_INTERVAL) => {}
         }
 
-        let progress = run.progress();
+        let mut progress = run.progress();
+        localize_remedies(&mut progress.status.problems, name, &args.job);
         for problem in &progress.status.problems {
             if known.iter().all(|known| known.kind != problem.kind) {
                 line.clear();
@@ -135,7 +136,8 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     };
     drop(line);
 
-    let status = run.progress().status;
+    let mut status = run.progress().status;
+    localize_remedies(&mut status.problems, name, &args.job);
     let finished = result.map_err(|error| explain_failure(error, &job, &status))?;
     let columns: Vec<Column> = job.output_columns();
     let report = RunReport {
@@ -189,6 +191,16 @@ fn explain_failure(error: LocalRunError, job: &Job, status: &StreamStatus) -> an
     }))
 }
 
+/// Makes the commands in remedies name the job's file, which the engine does not know.
+fn localize_remedies(problems: &mut [StreamProblem], name: &str, file: &Path) {
+    let quoted = file.display().to_string().replace('\'', r"'\''");
+    let on_cluster = format!("tepui stream dismiss {name} ");
+    let local = format!("tepui stream dismiss --local '{quoted}' ");
+    for problem in problems {
+        problem.remedy = problem.remedy.replace(&on_cluster, &local);
+    }
+}
+
 fn print_problem(problem: &StreamProblem) {
     print_status(&format!("warning: {}", escape_controls(&problem.to_string())));
 }
@@ -212,11 +224,6 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
         print_status(&format!("note: {}", escape_controls(note)));
     }
     status.problems.iter().for_each(print_problem);
-    if !status.problems.is_empty() {
-        print_status(
-            "note: a problem of a local run is dismissed with `tepui stream dismiss --local FILE KIND`",
-        );
-    }
     if status.finished && totals.dropped_late > 0 {
         let records = format_count(totals.records, "record");
         print_status(&format!(
@@ -227,5 +234,17 @@ fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
     if totals.bad_records > 0 && job.source.on_bad_record == OnBadRecord::DeadLetter {
         let dir = job.checkpoint.path.join("dead-letters");
         print_status(&format!("note: the bad records are in {}", dir.display()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remedy_dismisses_the_problem_of_the_local_run() {
+        let mut problems = [StreamProblem::new("lost", "", "run `tepui stream dismiss a lost`")];
+        localize_remedies(&mut problems, "a", Path::new("my job.toml"));
+        assert_eq!(problems[0].remedy, "run `tepui stream dismiss --local 'my job.toml' lost`");
     }
 }
