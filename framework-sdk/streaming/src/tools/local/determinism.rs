@@ -88,7 +88,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_slot_that_is_run_again_gives_the_same_output_and_state() {
-        for result in run_checked(Some).await {
+        for result in Box::pin(run_checked(Some)).await {
             let totals = result.unwrap().totals;
             assert!(totals.records == 1200 && totals.output_rows > 0, "{totals:?}");
         }
@@ -96,7 +96,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_nondeterministic_function_is_detected() {
-        for result in run_checked(|row| Some(Row { amount: rand::random_range(0..1_000_000), ..row })).await {
+        for result in
+            Box::pin(run_checked(|row| Some(Row { amount: rand::random_range(0..1_000_000), ..row }))).await
+        {
             let error = result.unwrap_err().to_string();
             assert!(error.contains("of batch 1 gave a different result"), "{error}");
         }
