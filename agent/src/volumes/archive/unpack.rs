@@ -20,7 +20,7 @@ use super::format::{
     is_portable_xattr, locate, measure_entry, read_entries,
 };
 
-/// The disk gets a file in pieces of this size while the copy goes on, which shortens the final sync.
+/// The disk gets a file in pieces of this size during the copy, which shortens the final sync.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Smaller files are left to the kernel, which writes many at once.
 const MIN_WRITEBACK_BYTES: u64 = 256 << 10;

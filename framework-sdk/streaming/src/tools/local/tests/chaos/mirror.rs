@@ -27,9 +27,9 @@ impl SourceTable {
         let old = self.rows.get(&id).map(|(_, body)| body.clone());
         let operation = if old.is_some() { "u" } else { "c" };
         let new = format!("body\t{}", self.log.len());
-        let (body, sent) = match old.filter(|_| keeps_body) {
-            Some(body) => (body, "__debezium_unavailable_value".to_owned()),
-            None => (new.clone(), new),
+        let (body, sent) = match old {
+            Some(body) if keeps_body => (body, "__debezium_unavailable_value".to_owned()),
+            _ => (new.clone(), new),
         };
 
         self.rows.insert(id, (seat, body));

@@ -276,7 +276,8 @@ async fn run_seed(seed: u64) -> (u64, SeedReport) {
     let policy =
         WatermarkPolicy::new(&Workload { deduplicates: true, ..workload.clone() }.job(&mut rng, root))
             .unwrap();
-    let (mut found, expected) = (read_outcome(root, total("filtered")), workload.expected(&policy));
+    let mut found = read_outcome(root, total("filtered"));
+    let expected = workload.expected(&policy);
     if workload.grouping == Grouping::Sessions {
         found.rows.sort();
     }
