@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use tepui_tls::resolver::{self, ResolveError};
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::debug;
@@ -74,6 +75,8 @@ enum LocateError {
     NoLeader(LookupError),
     #[error("no leading master found among {}", masters.join(","))]
     TimedOut { masters: Vec<String> },
+    #[error("no leading master found among {}: {cause}", masters.join(","))]
+    Unresolved { masters: Vec<String>, cause: ResolveError },
 }
 
 impl LocateError {
@@ -251,7 +254,13 @@ impl LeaderCaller {
     async fn locate(&self, deadline: Instant) -> Result<String, LocateError> {
         match tokio::time::timeout_at(deadline, self.detector.look_up(&self.transport)).await {
             Ok(found) => found.map_err(LocateError::NoLeader),
-            Err(_) => Err(LocateError::TimedOut { masters: self.detector.masters() }),
+            Err(_) => {
+                let masters = self.detector.masters();
+                Err(match masters.iter().find_map(|master| resolver::find_error(master)) {
+                    Some(cause) => LocateError::Unresolved { masters, cause },
+                    None => LocateError::TimedOut { masters },
+                })
+            }
         }
     }
 

@@ -97,6 +97,7 @@ impl MasterList {
     /// Like `learn`, and also updates the client file that the addresses came from.
     pub(crate) fn learn_through(&self, transport: &Transport, leader: &str, masters: &[String]) {
         if self.learn(masters) {
+            masters.iter().for_each(|master| tepui_tls::resolver::prefetch(master));
             transport.config().store_masters(&self.configured, leader, masters);
         }
     }

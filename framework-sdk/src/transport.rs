@@ -12,14 +12,14 @@ use reqwest::header::{
     RETRY_AFTER,
 };
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
-use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use thiserror::Error;
 
 use tepui_proto::{MediaType, basic};
-use tepui_tls::{Alpn, Expect, find_tls_error};
+use tepui_tls::{Alpn, Expect, find_tls_error, resolver};
 
 use crate::client_config::ClientConfig;
-use crate::environment::{PRINCIPAL, SECRET};
+use crate::environment::{self, PRINCIPAL, SECRET};
 use crate::url_cache::UrlCache;
 
 /// Header that ties later calls to their subscription.
@@ -208,7 +208,13 @@ impl Transport {
             Some(tls) => TlsPolicy::Cluster(tls, Expect::Master, Alpn::Http1),
             None => TlsPolicy::TrustNone,
         };
-        let client = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+        let mut builder = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT));
+        // Any other framework may lose its tasks with its connection, so it waits out a short partition.
+        if is_supervised() {
+            builder = detect_lost_connections(builder);
+        }
+
+        let client = builder
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
             .referer(false)
@@ -364,6 +370,13 @@ impl Transport {
     }
 }
 
+/// Returns whether this process is a supervised driver or one of its tasks.
+fn is_supervised() -> bool {
+    [environment::DRIVER_TOKEN, environment::REGISTER_TOKEN]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some())
+}
+
 fn authorization(principal: &str, secret: &str) -> Option<HeaderValue> {
     to_sensitive(&basic::authorization(principal, secret))
 }
@@ -393,6 +406,9 @@ async fn with_timeout<T>(
 }
 
 fn timeout_error(address: &str, timeout: Duration) -> TransportError {
+    if let Some(error) = resolver::find_error(address) {
+        return TransportError::NotSent { address: address.to_owned(), reason: error.to_string() };
+    }
     TransportError::Unknown { address: address.to_owned(), reason: format!("timed out after {timeout:?}") }
 }
 
@@ -431,7 +447,7 @@ async fn read_response(address: &str, mut response: reqwest::Response) -> Result
 
 fn classify(address: &str, error: &reqwest::Error) -> TransportError {
     let address = address.to_owned();
-    let reason = root_cause(error);
+    let reason = resolver::find_error(&address).map_or_else(|| root_cause(error), |cause| cause.to_string());
     if error.is_connect() || error.is_builder() {
         TransportError::NotSent { address, reason }
     } else {

@@ -29,8 +29,10 @@ impl ArtifactResolver {
         // A random order spreads the agents' downloads over the masters.
         let mut reported = self.reported.borrow().clone();
         reported.shuffle(&mut rand::rng());
+        let masters = merge_addresses(&self.configured, &reported);
         ArtifactSource {
-            masters: merge_addresses(&self.configured, &reported),
+            known_hosts: tepui_tls::resolver::export(masters.iter().map(String::as_str)),
+            masters,
             path: id.to_path(),
             token: self.secret.as_ref().map(|secret| id.sign(secret.expose())),
             ca_certs: None,

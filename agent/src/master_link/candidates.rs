@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-
 /// A master that takes longer to accept a connection may have lost power.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -65,7 +63,7 @@ pub(crate) async fn prefer_reachable(masters: &mut [String]) {
     }
 
     for _ in 0..masters.len() {
-        let connecting = TcpStream::connect(masters[0].as_str());
+        let connecting = tepui_tls::resolver::connect(masters[0].as_str());
         if matches!(tokio::time::timeout(PROBE_TIMEOUT, connecting).await, Ok(Ok(_))) {
             return;
         }

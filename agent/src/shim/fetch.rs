@@ -84,6 +84,9 @@ pub(crate) struct ArtifactSource {
     /// The cluster's CAs, if the masters are reached over TLS.
     #[serde(default)]
     pub(crate) ca_certs: Option<String>,
+    /// The addresses that the agent has for the masters' names.
+    #[serde(default)]
+    pub(crate) known_hosts: String,
 }
 
 /// Why a job failed. The helper prints it for the agent.
@@ -229,6 +232,7 @@ fn fetch_artifact(
         return Ok(());
     }
 
+    tepui_tls::resolver::import(&artifact.known_hosts);
     let scheme = if artifact.ca_certs.is_some() { "https" } else { "http" };
     let mut failing_since = None;
     loop {

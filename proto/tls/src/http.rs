@@ -9,7 +9,14 @@ use std::time::Duration;
 use reqwest::ClientBuilder;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
+use crate::resolver::NameScope;
 use crate::{Alpn, Expect, Tls, TrustRoots, Verification, install_crypto};
+
+/// How long the peer's kernel may acknowledge nothing before [`detect_lost_connections`] closes a connection.
+pub const LOST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(6);
+/// These leave time for four keepalive probes.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The proxies that a client uses.
 pub enum ProxyPolicy {
@@ -60,7 +67,13 @@ pub enum TimeoutPolicy {
 /// Returns the builder of a client with these policies. The caller adds the rest, such as redirects and pooling.
 pub fn client_builder(proxy: ProxyPolicy, tls: TlsPolicy<'_>, timeouts: TimeoutPolicy) -> ClientBuilder {
     install_crypto();
-    let builder = ClientBuilder::new();
+    let scope = match tls {
+        TlsPolicy::TrustNone | TlsPolicy::Cluster(..) => NameScope::Cluster,
+        TlsPolicy::External(..) | TlsPolicy::ExternalMutual(..) | TlsPolicy::Unverified => {
+            NameScope::External
+        }
+    };
+    let builder = ClientBuilder::new().dns_resolver(Arc::new(scope));
 
     let builder = match proxy {
         ProxyPolicy::Direct => builder.no_proxy(),
@@ -94,6 +107,16 @@ pub fn client_builder(proxy: ProxyPolicy, tls: TlsPolicy<'_>, timeouts: TimeoutP
         TimeoutPolicy::Total(total) => builder.timeout(total),
         TimeoutPolicy::ConnectAndTotal { connect, total } => builder.connect_timeout(connect).timeout(total),
     }
+}
+
+/// Makes a client close a connection that a firewall has forgotten, idle or not, after [`LOST_CONNECTION_TIMEOUT`]
+/// instead of 30 seconds. A paused or slow server keeps its connections, because its kernel responds, unless it leaves
+/// a large request unread for that long.
+pub fn detect_lost_connections(builder: ClientBuilder) -> ClientBuilder {
+    builder
+        .tcp_keepalive(KEEPALIVE_IDLE)
+        .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
+        .tcp_user_timeout(LOST_CONNECTION_TIMEOUT)
 }
 
 impl Tls {

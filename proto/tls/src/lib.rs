@@ -3,7 +3,8 @@
 //! A certificate names a kind of host, and clients verify that kind instead of an address. So hosts can move, and no
 //! agent can pass for a master. Times are Unix seconds, and certificates are PEM text.
 //!
-//! The crate also has the [HTTP client factory](http), and [`TrustRoots`] for servers outside the cluster.
+//! The crate also has the [HTTP client factory](http), its name [`resolver`], and [`TrustRoots`] for servers outside
+//! the cluster.
 
 mod accept;
 mod ca;
@@ -14,6 +15,7 @@ mod external;
 mod files;
 pub mod http;
 mod key;
+pub mod resolver;
 mod sealing;
 #[cfg(feature = "server")]
 pub mod server;

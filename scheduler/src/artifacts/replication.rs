@@ -21,7 +21,6 @@ use tepui_proto::artifact::{ArtifactId, TOKEN_HEADER};
 use tepui_raft_store::NodeId;
 use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Mode};
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
@@ -221,7 +220,7 @@ impl ArtifactStore {
         query: &str,
     ) -> Result<Response, ArtifactError> {
         let exchange = async {
-            let stream = TcpStream::connect(address).await?;
+            let stream = tepui_tls::resolver::connect(address).await?;
             stream.set_nodelay(true)?;
             let stream = match self.tls.mode() {
                 Mode::Off => MaybeTls::Plain(stream),

@@ -19,7 +19,6 @@ use tepui_proto::ids::AgentId;
 use tepui_proto::legacy_text;
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_tls::{Alpn, Expect, HostKind, MaybeTls};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::http::App;
@@ -120,7 +119,7 @@ fn classify_error(response: &hyper::Response<Bytes>) -> ErrorClass {
 
 /// Opens a connection, with TLS if a certificate is expected.
 async fn connect(app: &App, address: &str, expect: Option<Expect>) -> std::io::Result<MaybeTls> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = tepui_tls::resolver::connect(address).await?;
     stream.set_nodelay(true)?;
     match expect {
         Some(expect) => app.security.tls().connect(stream, expect, Alpn::Http1).await,

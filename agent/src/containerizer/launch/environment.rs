@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use tepui_proto::{duration, v1};
+use tepui_tls::resolver;
 
 use super::request::{ContainerOwner, LaunchRequest};
 use crate::containerizer::ContainerizerSettings;
@@ -90,6 +91,7 @@ pub(crate) fn variables(
     }
 
     variables.extend(ca_variable(settings));
+    variables.extend(known_hosts_variable(&request.command));
     let requested = request.command.environment.iter().flat_map(|environment| &environment.variables);
     variables.extend(requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
 
@@ -101,6 +103,15 @@ pub(crate) fn variables(
 /// Returns the variable with the cluster's CAs, if it has any.
 pub(crate) fn ca_variable(settings: &ContainerizerSettings) -> Option<(String, String)> {
     settings.security.tls().trusted_pem().map(|pem| (CA_VARIABLE.to_owned(), pem))
+}
+
+/// Returns the addresses of the masters that a command is given by name, so that a driver can fail over while the name
+/// server is slow or down.
+fn known_hosts_variable(command: &v1::CommandInfo) -> Option<(String, String)> {
+    let variables = &command.environment.as_ref()?.variables;
+    let masters = variables.iter().find(|variable| variable.name() == "TEPUI_MASTERS")?;
+    let known_hosts = resolver::export(masters.value().split(','));
+    (!known_hosts.is_empty()).then(|| (resolver::KNOWN_HOSTS_VARIABLE.to_owned(), known_hosts))
 }
 
 /// Returns the marker variables that identify the processes of a container.

@@ -22,7 +22,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
 use tepui_http::HttpError;
 use tepui_proto::outcome::ErrorClass;
-use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use tepui_tls::{Alpn, Expect};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -244,7 +244,8 @@ pub(crate) async fn send(
 fn get_client(app: &App) -> Result<&reqwest::Client, HttpError> {
     let client = app.forwarder.client.get_or_init(|| {
         let tls = TlsPolicy::Cluster(app.security.tls(), Expect::Master, Alpn::Http1);
-        client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+        let builder = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT));
+        detect_lost_connections(builder)
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
             .http1_only()

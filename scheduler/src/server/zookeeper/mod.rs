@@ -16,8 +16,9 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use tepui_raft_store::RaftStore;
 use tepui_scheduler_core::registry::LeaderRecord;
+use tepui_tls::resolver::{NameScope, resolve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -75,7 +76,7 @@ async fn build_node(epoch: u64, mut leader: LeaderRecord) -> LeaderNode {
     // Clients connect to the IP address, but the record has the one that the leader listens on.
     let is_specific = |ip: &str| ip.parse::<IpAddr>().is_ok_and(|ip| !ip.is_unspecified());
     if is_specific(&leader.hostname) || !is_specific(&leader.ip) {
-        let resolved = timeout(RESOLVE_TIMEOUT, lookup_host((leader.hostname.clone(), 0))).await;
+        let resolved = timeout(RESOLVE_TIMEOUT, resolve(&leader.hostname, 0, NameScope::Cluster)).await;
         let mut ips = resolved.into_iter().flatten().flatten().map(|address| address.ip());
         // Many hosts resolve their own name to a loopback address. Clients then have to resolve the name.
         let ip = ips.find(|ip| ip.is_ipv4() && !ip.is_loopback());

@@ -21,6 +21,8 @@ use crate::output::{self, Table, print_status};
 
 /// How long a master may take to accept a connection before the plan does without a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A dead first name server costs five seconds.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Flags of `tepui stream plan`.
 #[derive(Clone, Debug, clap::Args)]
@@ -118,7 +120,9 @@ async fn is_any_reachable(masters: Vec<String>) -> bool {
     let mut attempts = JoinSet::new();
     for master in masters {
         attempts.spawn(async move {
-            matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(master)).await, Ok(Ok(_)))
+            let resolving = tepui_tls::resolver::resolve_address(&master);
+            let Ok(Ok(addresses)) = timeout(RESOLVE_TIMEOUT, resolving).await else { return false };
+            matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await, Ok(Ok(_)))
         });
     }
 

@@ -8,7 +8,7 @@ use reqwest::{StatusCode, Url, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tepui_proto::text::escape_control;
-use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use tepui_tls::{Alpn, TrustRoots};
 
 use super::framing::SchemaId;
@@ -308,7 +308,7 @@ async fn build_http_client(settings: &SchemaRegistry) -> Result<reqwest::Client,
 
     let timeouts = TimeoutPolicy::ConnectAndTotal { connect: CONNECT_TIMEOUT, total: REQUEST_TIMEOUT };
     // A redirect would take the credentials to a URL that the job did not configure. Requests are too rare for a pool.
-    client_builder(ProxyPolicy::Environment, tls, timeouts)
+    detect_lost_connections(client_builder(ProxyPolicy::Environment, tls, timeouts))
         .redirect(reqwest::redirect::Policy::none())
         .pool_max_idle_per_host(0)
         .build()

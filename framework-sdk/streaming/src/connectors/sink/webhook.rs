@@ -10,7 +10,9 @@
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::http::{
+    LOST_CONNECTION_TIMEOUT, ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections,
+};
 use tepui_tls::{Alpn, TrustRoots};
 
 use super::PublishError;
@@ -30,11 +32,14 @@ pub(crate) struct WebhookPublisher {
     target: Webhook,
     staging: StorageLocation,
     client: Option<reqwest::Client>,
+    /// Whether the last request took long. A server that is slow to read a large part looks like a lost connection, so
+    /// the next request then gets more time.
+    was_slow: bool,
 }
 
 impl WebhookPublisher {
     pub(crate) fn new(target: &Webhook, staging: StorageLocation) -> Self {
-        Self { target: target.clone(), staging, client: None }
+        Self { target: target.clone(), staging, client: None, was_slow: false }
     }
 
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
@@ -70,7 +75,15 @@ impl WebhookPublisher {
             .header("Content-Type", "application/x-ndjson")
             .header("Idempotency-Key", &key)
             .body(content);
-        let response = request.send().await.map_err(|error| {
+        let started_at = tokio::time::Instant::now();
+        let sent = request.send().await;
+        let is_slow = started_at.elapsed() >= LOST_CONNECTION_TIMEOUT / 2;
+        if is_slow != self.was_slow {
+            self.was_slow = is_slow;
+            self.client = None;
+        }
+
+        let response = sent.map_err(|error| {
             // An HTTP/2 connection to a server that hangs would stay in the client's pool.
             self.client = None;
             PublishError::Transient(error_chain(&error.without_url()))
@@ -109,8 +122,14 @@ impl WebhookPublisher {
             Some(client) => client,
             None => {
                 let tls = TlsPolicy::External(TrustRoots::host(), Alpn::Both);
+                let mut builder =
+                    client_builder(ProxyPolicy::Environment, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT));
+                if !self.was_slow {
+                    builder = detect_lost_connections(builder);
+                }
+
                 // Redirects lead to a URL that the job did not configure, so they are reported as errors.
-                client_builder(ProxyPolicy::Environment, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+                builder
                     .redirect(reqwest::redirect::Policy::none())
                     .retry(reqwest::retry::never())
                     .build()

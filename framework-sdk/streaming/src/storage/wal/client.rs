@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -99,7 +99,8 @@ impl WalClient {
     pub(crate) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {
         let tls = Tls::new();
         let policy = TlsPolicy::Cluster(&tls, Expect::AnyHost, Alpn::Http1);
-        let http = client_builder(ProxyPolicy::Direct, policy, TimeoutPolicy::Total(REQUEST_TIMEOUT))
+        let builder = client_builder(ProxyPolicy::Direct, policy, TimeoutPolicy::Total(REQUEST_TIMEOUT));
+        let http = detect_lost_connections(builder)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .retry(reqwest::retry::never())
             .redirect(reqwest::redirect::Policy::none())

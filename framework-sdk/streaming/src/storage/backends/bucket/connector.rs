@@ -12,6 +12,7 @@ use object_store::{ClientConfigKey, ClientOptions};
 use rand::seq::SliceRandom as _;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::resolver::{self, NameScope};
 use tepui_tls::{Alpn, TrustRoots};
 
 use super::transfer::{RESPONSE_TIMEOUT, Transport};
@@ -68,7 +69,7 @@ struct ShufflingResolver;
 impl Resolve for ShufflingResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
-            let mut addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            let mut addresses = resolver::resolve(name.as_str(), 0, NameScope::External).await?;
             addresses.shuffle(&mut rand::rng());
             Ok(Box::new(addresses.into_iter()) as Addrs)
         })
