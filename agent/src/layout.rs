@@ -76,18 +76,23 @@ impl Layout {
         fs::create_dir_all(meta.join("containers")).map_err(Error::file("create directory", &meta))?;
 
         let work_dir = fs::canonicalize(work_dir).map_err(Error::file("resolve directory", work_dir))?;
-        let layout = Self {
-            work_dir,
-            parents_lock: Arc::default(),
-            runs: Arc::default(),
-            uncreated_volumes: Arc::default(),
-        };
+        let layout = Self::at(work_dir);
         let lock = layout.lock()?;
         layout.check_format()?;
 
         fs::create_dir_all(layout.sandboxes())
             .map_err(Error::file("create directory", &layout.sandboxes()))?;
         Ok((layout, lock))
+    }
+
+    /// Returns the paths of a work directory without opening it.
+    pub(crate) fn at(work_dir: PathBuf) -> Self {
+        Self {
+            work_dir,
+            parents_lock: Arc::default(),
+            runs: Arc::default(),
+            uncreated_volumes: Arc::default(),
+        }
     }
 
     pub(crate) fn work_dir(&self) -> &Path {

@@ -121,7 +121,7 @@ impl Server {
         write_endpoint(&startup.layout, startup.advertised, address, startup.security.is_joining())?;
 
         // Before recovery, because running tasks are waiting for it.
-        let dns = startup.start_dns(&info).await;
+        let dns = startup.start_dns(&info, shim_command(&startup.config)?).await;
         let version = format_version(dns.as_deref());
 
         let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
@@ -252,7 +252,7 @@ impl Startup {
         app
     }
 
-    async fn start_dns(&self, info: &v1::AgentInfo) -> Option<Arc<DnsService>> {
+    async fn start_dns(&self, info: &v1::AgentInfo, shim: Vec<OsString>) -> Option<Arc<DnsService>> {
         if !self.config.network.serves_dns {
             return None;
         }
@@ -264,8 +264,16 @@ impl Startup {
         };
         let ports = Resources::from_proto(&info.resources).unwrap_or_default().ports();
         let offers_port = ports.contains(&Ranges::new([(DNS_PORT.into(), DNS_PORT.into())]));
-        DnsService::start(&self.layout, self.advertised.ip(), offers_port, source, &self.tracker, &self.stop)
-            .await
+        DnsService::start(
+            &self.layout,
+            self.advertised.ip(),
+            offers_port,
+            source,
+            shim,
+            &self.tracker,
+            &self.stop,
+        )
+        .await
     }
 
     /// Recovers the containers and volumes of the previous run.

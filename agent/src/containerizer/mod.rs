@@ -37,7 +37,7 @@ pub(crate) use nested::id_path::ContainerIdPath;
 pub(crate) use nested::layout::NESTED_SANDBOXES_DIR;
 pub(crate) use nested::{NestedContainers, NestedLaunch};
 pub use network::NetworkOptions;
-pub(crate) use network::Networks;
+pub(crate) use network::{Networks, bind_container_dns};
 pub(crate) use recovery::{RecoveredContainers, has_rebooted, recover};
 pub(crate) use session::{InputWriter, OutputChunk, Session};
 pub(crate) use signals::signal_container;

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsCode;
 use hickory_proto::rr::rdata::{A, AAAA, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
@@ -30,7 +31,7 @@ pub(super) enum Transport {
 
 /// A well-formed query with one question.
 pub(super) struct DnsQuery {
-    /// The message as it was received.
+    /// The message to forward.
     pub(super) bytes: Vec<u8>,
     pub(super) transport: Transport,
     pub(super) question: Query,
@@ -66,7 +67,7 @@ impl DnsQuery {
             Transport::Tcp => u16::MAX,
         };
         Ok(Self {
-            bytes: bytes.to_vec(),
+            bytes: remove_cookie(&mut message).unwrap_or_else(|| bytes.to_vec()),
             transport,
             question: message.queries.pop().ok_or(None)?,
             metadata: message.metadata,
@@ -214,6 +215,15 @@ impl DnsQuery {
         }
         bytes
     }
+}
+
+/// Encodes a query without its cookie, if it has one. A client that has seen a cookie from this address drops all later
+/// responses without one (RFC 7873), and the zone and the host's servers cannot agree on one.
+fn remove_cookie(query: &mut Message) -> Option<Vec<u8>> {
+    let options = query.edns.as_mut()?.options_mut();
+    options.get(EdnsCode::Cookie)?;
+    options.remove(EdnsCode::Cookie);
+    query.to_vec().ok()
 }
 
 /// Marks a truncated response as complete. Its records are a random choice in any case.

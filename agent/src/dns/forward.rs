@@ -1,4 +1,4 @@
-//! DNS forwarder: passes a query to the host's servers and returns their response, both unchanged. It has no cache.
+//! DNS forwarder: passes a query to the host's servers and returns their response unchanged. It has no cache.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -45,13 +45,12 @@ impl ResolvConf {
         servers.chain(lists.map(|(keyword, list)| format!("{keyword} {}\n", list.join(" ")))).collect()
     }
 
-    /// Puts the agent's server before the others, and a role's domain after the other search domains, so that no
+    /// Makes the agent the only server, and puts a role's domain after the other search domains, so that no
     /// service captures a short name that the host resolves.
     pub(crate) fn with_agent(mut self, agent: Ipv4Addr, domain: &str) -> Self {
-        // Only the first server knows the cluster's names.
-        self.options.retain(|option| option != "rotate");
-        self.servers.insert(0, agent.to_string());
-        self.servers.truncate(MAX_SERVERS);
+        // Any other server would deny the cluster's names. musl asks all at once, and c-ares stays with the last that
+        // responded.
+        self.servers = vec![agent.to_string()];
 
         // With other search domains, this would change what a name such as `example.com` resolves to.
         self.search.retain(|other| other != ".");

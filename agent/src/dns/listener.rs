@@ -13,6 +13,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use tepui_std_ext::fs::AtomicWrite;
 
 use super::host_config::RESOLV_CONF;
+use super::standby;
 use super::tcp_port::TcpPort;
 use crate::layout::Layout;
 use crate::shim::namespaces;
@@ -62,16 +63,29 @@ impl DnsSockets {
         Ok(Self { address, udp, tcp: Some(tcp) })
     }
 
-    /// Binds beside a server that listens on all addresses, which TCP rarely allows.
-    fn bind_beside_wildcard(address: Ipv4Addr) -> io::Result<Self> {
+    /// Takes over the agent's socket. Returns `None` if the descriptor is not one.
+    pub(super) fn inherit(udp: UdpSocket) -> Option<Self> {
+        let SocketAddr::V4(address) = udp.local_addr().ok()? else { return None };
+        Some(Self { address: *address.ip(), udp, tcp: TcpPort::bind(address.into()).ok() })
+    }
+
+    /// Binds beside a standby, or beside a server that listens on all addresses, which TCP rarely allows.
+    fn bind_shared(address: Ipv4Addr) -> io::Result<Self> {
         let udp = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         allow_sharing(&udp)?;
         udp.bind(&SocketAddr::from((address, DNS_PORT)).into())?;
         Ok(Self { address, udp: udp.into(), tcp: TcpPort::bind((address, DNS_PORT).into()).ok() })
     }
 
-    /// Binds the agent's address on the host. Blocking.
+    /// Binds the agent's address on the host, and then retires the standby that has served it. Blocking.
     pub(super) fn bind_on_host(layout: &Layout, offers_port: bool) -> Result<Self, DnsError> {
+        let standbys = standby::find_previous(layout.work_dir());
+        let sockets = Self::bind_own_address(layout, offers_port, !standbys.is_empty());
+        standbys.into_iter().for_each(standby::retire);
+        sockets
+    }
+
+    fn bind_own_address(layout: &Layout, offers_port: bool, has_standby: bool) -> Result<Self, DnsError> {
         // A socket on one address would keep the task that gets the port from binding all of them.
         if offers_port {
             return Err(if namespaces::can_unshare() {
@@ -87,6 +101,10 @@ impl DnsSockets {
             && candidates.contains(&stored)
         {
             candidates.insert(0, stored);
+        }
+
+        if has_standby && let Ok(sockets) = Self::bind_shared(candidates[0]) {
+            return Ok(sockets);
         }
 
         let sockets = bind_first_free(&candidates, BIND_ATTEMPTS)?;
@@ -148,5 +166,5 @@ fn bind_first_free(candidates: &[Ipv4Addr], attempts: u32) -> Result<DnsSockets,
         }
     }
 
-    DnsSockets::bind_beside_wildcard(preferred).map_err(|_| DnsError::PortInUse)
+    DnsSockets::bind_shared(preferred).map_err(|_| DnsError::PortInUse)
 }

@@ -6,7 +6,7 @@
 //!              └─► file in `meta`          └─► forward ─► the servers in the host's resolv.conf
 //! ```
 //! It listens only on loopback addresses and changes nothing on the host. A task finds it through a `resolv.conf` of
-//! its own, which also lists the host's servers, so that other names resolve while the agent is down.
+//! its own, which lists no other server. While the agent is down, `standby` serves the same addresses.
 
 mod answer;
 mod forward;
@@ -15,6 +15,7 @@ mod listener;
 mod replica;
 mod server;
 mod service;
+mod standby;
 mod tcp_port;
 mod zone;
 
@@ -25,3 +26,4 @@ pub(crate) use host_config::{NSSWITCH_CONF, RESOLV_CONF, ResolvConf};
 pub(crate) use listener::{CONTAINER_ADDRESS, DNS_PORT, DnsError, DnsSockets, check_host};
 pub(crate) use replica::ZoneSource;
 pub(crate) use service::DnsService;
+pub(crate) use standby::{STANDBY_COMMAND, run_standby};

@@ -155,6 +155,7 @@ fn decode_file(bytes: &[u8]) -> io::Result<ZoneUpdate> {
 /// Writes the zone after each change, and a last time when the agent stops.
 pub(super) async fn store(mut zone: watch::Receiver<Zone>, path: PathBuf, stop: CancellationToken) {
     let mut has_failed = false;
+    let mut has_file = path.exists();
     loop {
         tokio::select! {
             biased;
@@ -162,9 +163,10 @@ pub(super) async fn store(mut zone: watch::Receiver<Zone>, path: PathBuf, stop: 
             () = stop.cancelled() => return,
         }
         // Most clusters have no services.
-        if zone.borrow().is_empty() && !path.exists() {
+        if zone.borrow().is_empty() && !has_file {
             continue;
         }
+        has_file = true;
 
         let mut bytes = zone.borrow_and_update().to_update().encode_to_vec();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

@@ -150,7 +150,6 @@ impl DnsService {
         query.zone_name().is_none_or(|name| self.find_awaited_until(&name).is_some())
     }
 
-    /// After a failure, libc asks the host's servers itself.
     fn respond_at_once(&self, query: &DnsQuery) -> Vec<u8> {
         match query.zone_name() {
             Some(name) => query.answer(&self.zone.borrow(), &name, &mut rand::rng()),
@@ -199,8 +198,8 @@ impl DnsService {
     }
 }
 
-/// Opens the TCP port before a truncated response sends the client there. Without the port, the client would ask a
-/// server that denies the cluster's names, so it is left with the records that fit.
+/// Opens the TCP port before a truncated response sends the client there. Without the port, the client would reach
+/// a server that denies the cluster's names, so it is left with the records that fit.
 fn prepare_retry(query: &DnsQuery, mut response: Vec<u8>, tcp: Option<&TcpPort>) -> Vec<u8> {
     if !is_truncated(&response) {
         return response;

@@ -1,6 +1,7 @@
 //! `DnsService`: the state that the DNS server's parts share, and its interface to the containerizer.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::AtomicBool;
@@ -17,6 +18,7 @@ use super::host_config::HostResolver;
 use super::listener::{DnsError, DnsSockets};
 use super::replica::{self, ZoneSource};
 use super::server::{MAX_CONNECTIONS, MAX_WAITING_QUERIES};
+use super::standby::StandbyLauncher;
 use super::zone::{Zone, ZoneEntry};
 use crate::layout::Layout;
 
@@ -48,10 +50,12 @@ impl DnsService {
         agent_ip: IpAddr,
         offers_dns_port: bool,
         source: ZoneSource,
+        shim_command: Vec<OsString>,
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) -> Option<Arc<Self>> {
         let path = layout.dns_zone();
+        let work_dir = layout.work_dir().to_owned();
         let layout = layout.clone();
         let open =
             move || (DnsSockets::bind_on_host(&layout, offers_dns_port), replica::load(&layout.dns_zone()));
@@ -71,6 +75,10 @@ impl DnsService {
         if let Some(reason) = sockets.as_ref().and_then(DnsSockets::find_limitation) {
             tracing::warn!(%reason, "the DNS names of services are only partly available");
         }
+
+        let socket = sockets.as_ref().and_then(|sockets| sockets.udp.try_clone().ok());
+        let standby = StandbyLauncher { shim_command, work_dir, agent_ip, socket };
+        tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(standby.maintain())));
 
         let service = Self::new(sockets.as_ref().map(|sockets| sockets.address), agent_ip, zone);
         match sockets.map(|sockets| service.serve(sockets)) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use socket2::SockRef;
@@ -380,29 +381,47 @@ async fn the_last_zone_is_stored_at_a_stop_and_a_corrupt_file_is_ignored() {
 }
 
 #[test]
-fn a_task_keeps_the_hosts_servers_domains_and_options() {
+fn a_query_is_forwarded_without_its_cookie() {
+    let mut query = create_query("example.test", RecordType::A);
+    query.edns = Some(Edns::new());
+    let without_cookie = query.to_vec().unwrap();
+
+    let cookie = EdnsOption::Unknown(EdnsCode::Cookie.into(), b"CLIENT00".to_vec());
+    query.edns.as_mut().unwrap().options_mut().insert(cookie);
+    assert_eq!(DnsQuery::parse(&query.to_vec().unwrap(), Transport::Udp).unwrap().bytes, without_cookie);
+}
+
+#[test]
+fn a_task_has_only_the_agents_server_and_keeps_the_hosts_domains_and_options() {
     let agent = Ipv4Addr::new(127, 200, 0, 1);
     for (host, hostname, expected) in [
         (
             "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n",
             "h1",
-            "nameserver 127.0.0.53\nsearch web.tepui\noptions edns0 trust-ad ndots:2\n",
+            "search web.tepui\noptions edns0 trust-ad ndots:2\n",
         ),
         (
             "search a.test b.test # c\nnameserver 192.0.2.1\nnameserver fe80::1%1\nnameserver 192.0.2.3\n\
              options rotate timeout:1\n",
             "h1.other.test",
-            "nameserver 192.0.2.1\nnameserver fe80::1%1\nsearch a.test b.test web.tepui\noptions timeout:1\n",
+            "search a.test b.test web.tepui\noptions rotate timeout:1\n",
         ),
-        (
-            "nameserver 127.200.0.1\nnameserver x\n",
-            "h1.a.test",
-            "nameserver 127.0.0.1\nsearch a.test web.tepui\n",
-        ),
-        ("options ndots:5\n", "h1", "nameserver 127.0.0.1\nsearch web.tepui\noptions ndots:5\n"),
+        ("nameserver 127.200.0.1\nnameserver x\n", "h1.a.test", "search a.test web.tepui\n"),
+        ("options ndots:5\n", "h1", "search web.tepui\noptions ndots:5\n"),
     ] {
         let config = HostResolver::parse(host, hostname, Some(agent)).config.with_agent(agent, "web.tepui");
         assert_eq!(config.render(), format!("nameserver {agent}\n{expected}"));
+    }
+}
+
+#[test]
+fn the_agent_forwards_neither_to_itself_nor_to_a_malformed_address() {
+    let agent = Some(Ipv4Addr::new(127, 200, 0, 1));
+    for (host, expected) in [
+        ("nameserver 127.200.0.1\nnameserver x\n", "[127.0.0.1:53]"),
+        ("nameserver 192.0.2.1\nnameserver fe80::1%1\n", "[192.0.2.1:53, [fe80::1%1]:53]"),
+    ] {
+        assert_eq!(format!("{:?}", HostResolver::parse(host, "h1", agent).upstreams), expected);
     }
 }
 

@@ -130,6 +130,13 @@ pub(crate) fn leftovers(container_id: &str, started: Option<StartRecord>) -> Vec
         .collect()
 }
 
+/// Returns whether a process was started with this variable, of any value.
+pub(crate) fn has_variable_named(pid: i32, name: &str) -> bool {
+    let prefix = format!("{name}=");
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(prefix.as_bytes()))
+}
+
 fn has_variable(pid: i32, marker: &str) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     environment.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes())

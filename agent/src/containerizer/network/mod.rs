@@ -47,6 +47,21 @@ const MAX_CONCURRENT_OPERATIONS: usize = 8;
 /// Length of a default host name, a prefix of the container ID.
 const HOSTNAME_CHARS: usize = 12;
 
+/// Binds the DNS port in a container's own network, if it has one that the agent serves.
+pub(crate) async fn bind_container_dns(dir: &Path) -> Result<Option<DnsSockets>, NetworkError> {
+    if !NetworkRecord::read(dir)?.is_some_and(|record| uses_agent_dns(&record)) {
+        return Ok(None);
+    }
+    Ok(Some(namespace::run_inside(dir, || DnsSockets::bind(CONTAINER_ADDRESS)).await?))
+}
+
+fn uses_agent_dns(record: &NetworkRecord) -> bool {
+    // A container that has no route to the outside must not reach it through DNS.
+    record.wants_dns
+        && resolver::find_network_config(&record.attachments).is_none()
+        && record.attachments.iter().any(Attachment::has_default_route)
+}
+
 /// The networks of all containers of an agent.
 pub(crate) struct Networks {
     options: NetworkOptions,
@@ -88,7 +103,8 @@ impl Networks {
             .map(|entry| (entry.file_name().to_string_lossy().into_owned(), Arc::default()));
 
         if settings.dns.is_some() {
-            tracker.spawn(resolver::manage_standby_servers(containers.clone(), stop.clone()));
+            let containers = containers.clone();
+            tracker.spawn_blocking(move || resolver::disable_all_standby_servers(&containers));
         }
 
         Ok(Arc::new(Self {
@@ -237,12 +253,7 @@ impl Networks {
     /// Serves DNS inside a container's network, if it should have that. The container also works without.
     async fn start_dns(&self, dir: &Path, record: &NetworkRecord) -> Option<DropGuard> {
         let service = self.settings.dns.as_ref()?;
-        if !record.wants_dns || resolver::find_network_config(&record.attachments).is_some() {
-            return None;
-        }
-
-        // A container that has no route to the outside must not reach it through DNS.
-        if !record.attachments.iter().any(Attachment::has_default_route) {
+        if !uses_agent_dns(record) {
             return None;
         }
 

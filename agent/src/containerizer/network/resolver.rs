@@ -5,10 +5,9 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use tepui_agent_core::container::{ContainerOptions, NetworkOptions};
-use tokio_util::sync::CancellationToken;
 
 use super::TaskDns;
 use super::record::Attachment;
@@ -18,7 +17,7 @@ use crate::dns::{CONTAINER_ADDRESS, RESOLV_CONF, ResolvConf};
 /// The servers behind systemd-resolved's stub.
 const UPSTREAM_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
-/// Ends the line of a server that is commented out while the agent runs.
+/// Ends the line of a server that an agent of release 0.3.0 turns on when it stops.
 const STANDBY_MARK: &str = " # while the agent is stopped";
 /// A container can write to its file, and a larger one is no longer the agent's.
 const MAX_RESOLV_CONF_BYTES: u64 = 4096;
@@ -50,7 +49,7 @@ pub(super) fn find_network_config(attachments: &[Attachment]) -> Option<ResolvCo
 }
 
 /// Renders a `resolv.conf`. Each list that the task sets replaces the one in `config`. `dns` is given if the agent is
-/// the first server.
+/// the server.
 fn render(mut config: ResolvConf, task: &NetworkOptions, dns: Option<&TaskDns>) -> String {
     let servers: Vec<String> = task.dns_servers.iter().map(IpAddr::to_string).collect();
     // With the agent, the configuration already has the task's search domains, and the role's.
@@ -65,34 +64,19 @@ fn render(mut config: ResolvConf, task: &NetworkOptions, dns: Option<&TaskDns>) 
         }
     }
 
-    // musl asks all servers at once and believes the first, so another one could deny a name of the cluster.
-    let mut standby = Vec::new();
-    if dns.is_some_and(|dns| dns.has_musl) {
-        standby = config.servers.split_off(1);
-    }
-    let standby = standby.iter().map(|server| format!("#nameserver {server}{STANDBY_MARK}\n"));
-    [config.render()].into_iter().chain(standby).collect()
+    config.render()
 }
 
-/// Turns off the standby servers of all containers, and turns them on again when the agent stops.
-pub(super) async fn manage_standby_servers(containers: PathBuf, stop: CancellationToken) {
-    let switch_all = |is_on: bool| {
-        let containers = containers.clone();
-        tokio::task::spawn_blocking(move || {
-            for container in fs::read_dir(containers).into_iter().flatten().flatten() {
-                let path = container.path().join(ROOTFS_DIR).join("resolv.conf");
-                let _most_have_no_file = switch_standby_servers(&path, is_on);
-            }
-        })
-    };
-
-    let _cancelled = switch_all(false).await;
-    stop.cancelled().await;
-    let _cancelled = switch_all(true).await;
+/// Turns off the host's servers in the containers of release 0.3.0 that have musl. Blocking.
+pub(super) fn disable_all_standby_servers(containers: &Path) {
+    for container in fs::read_dir(containers).into_iter().flatten().flatten() {
+        let _most_have_no_file =
+            disable_standby_servers(&container.path().join(ROOTFS_DIR).join("resolv.conf"));
+    }
 }
 
 /// Writes in place, because the container has this inode mounted.
-fn switch_standby_servers(path: &Path, is_on: bool) -> io::Result<()> {
+fn disable_standby_servers(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let text = io::read_to_string((&file).take(MAX_RESOLV_CONF_BYTES))?;
     if !text.contains(STANDBY_MARK) || text.len() as u64 == MAX_RESOLV_CONF_BYTES {
@@ -103,7 +87,7 @@ fn switch_standby_servers(path: &Path, is_on: bool) -> io::Result<()> {
         if !line.ends_with(STANDBY_MARK) {
             return format!("{line}\n");
         }
-        format!("{}{}\n", if is_on { "" } else { "#" }, line.trim_start_matches('#'))
+        format!("#{}\n", line.trim_start_matches('#'))
     };
     let switched: String = text.lines().map(switch_line).collect();
     file.write_all_at(switched.as_bytes(), 0)?;
@@ -130,7 +114,7 @@ pub(super) fn write_for_namespace(
     let mut config = direct.unwrap_or_default();
     if let Some(dns) = dns {
         // Through the agent, the container also reaches the host's loopback servers.
-        config = dns.configure(CONTAINER_ADDRESS, Some(config.servers), &container.network.dns_search);
+        config = dns.configure(CONTAINER_ADDRESS, &container.network.dns_search);
     }
 
     let mut files = vec![
@@ -224,15 +208,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let off = format!("nameserver 127.0.0.11\n# a comment\n#nameserver 192.0.2.1{STANDBY_MARK}\n");
-        fs::write(&path, &off).unwrap();
-        let list_servers = || ResolvConf::parse(&fs::read_to_string(&path).unwrap()).servers;
-
-        switch_standby_servers(&path, true).unwrap();
-        assert_eq!(list_servers(), ["127.0.0.11", "192.0.2.1"]);
+        fs::write(&path, off.replace("#nameserver", "nameserver")).unwrap();
 
         // After a crash, they are already off.
         for _ in 0..2 {
-            switch_standby_servers(&path, false).unwrap();
+            disable_standby_servers(&path).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), off);
         }
     }

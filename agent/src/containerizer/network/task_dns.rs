@@ -20,8 +20,6 @@ const SEARCH_VARIABLE: &str = "LOCALDOMAIN";
 pub(in crate::containerizer) struct TaskDns {
     pub(super) service: Arc<DnsService>,
     domain: String,
-    /// Whether its image has musl, whose resolver differs from the others.
-    pub(super) has_musl: bool,
 }
 
 impl TaskDns {
@@ -40,24 +38,13 @@ impl TaskDns {
         let framework_role = framework.roles.first().or(framework.role.as_ref()).map(String::as_str);
         let role = allocation_role(&request.resources).or(framework_role).unwrap_or(role::ANY);
 
-        let loader = format!("lib/ld-musl-{}.so.1", std::env::consts::ARCH);
-        let has_musl =
-            request.image.as_ref().is_some_and(|image| image.root.join(loader).symlink_metadata().is_ok());
-        Some(Self { service, domain: dns::role_domain(role), has_musl })
+        Some(Self { service, domain: dns::role_domain(role) })
     }
 
     /// Returns the host's configuration with the agent's server and the role's domain. `search` replaces the host's
-    /// search domains unless it is empty, and `servers` its servers.
-    pub(super) fn configure(
-        &self,
-        agent: Ipv4Addr,
-        servers: Option<Vec<String>>,
-        search: &[String],
-    ) -> ResolvConf {
+    /// search domains unless it is empty.
+    pub(super) fn configure(&self, agent: Ipv4Addr, search: &[String]) -> ResolvConf {
         let mut config = self.service.read_host().config.clone();
-        if let Some(servers) = servers {
-            config.servers = servers;
-        }
         if !search.is_empty() {
             config.search = search.to_vec();
         }
@@ -66,7 +53,7 @@ impl TaskDns {
 
     /// Returns the configuration for a container on the host's network, if the server listens there.
     pub(super) fn configure_host_network(&self, search: &[String]) -> Option<ResolvConf> {
-        Some(self.configure(self.service.host_address()?, None, search))
+        Some(self.configure(self.service.host_address()?, search))
     }
 
     /// Completes the spec of a container whose network is set up.

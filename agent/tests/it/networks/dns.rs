@@ -72,7 +72,12 @@ fn repeat(line: &str) -> String {
 async fn wait_until_seen(node: &TestNode, task: &str, expected: &str) {
     let path = node.agent.sandbox(task).join("seen");
     let is_seen = || (fs::read_to_string(&path).ok()?.trim() == expected).then_some(());
-    wait_for(&format!("task {task} to see '{expected}'"), is_seen).await;
+
+    // The first result may be of lookups that began before this call.
+    for _ in 0..2 {
+        let _not_written_yet = fs::remove_file(&path);
+        wait_for(&format!("task {task} to see '{expected}'"), is_seen).await;
+    }
 }
 
 #[test]
@@ -134,8 +139,10 @@ fn names_resolve_in_tasks_and_containers_across_changes_of_the_host_and_a_restar
 
         node.agent.stop_agent().await;
         run_shell(&format!("umount {}", late.display()));
-        wait_until_seen(&node, "plain", "192.0.2.1").await;
-        wait_until_seen(&node, "bridge", "").await;
+        wait_until_seen(&node, "plain", "10.9.0.2 10.9.0.2 192.0.2.1").await;
+        for name in ["host", "bridge"] {
+            wait_until_seen(&node, name, "10.9.0.2 192.0.2.1").await;
+        }
 
         let without_masters = |config: &mut tepui_agent::Config| {
             configure(config, dir);
@@ -149,6 +156,10 @@ fn names_resolve_in_tasks_and_containers_across_changes_of_the_host_and_a_restar
 
         node.agent.stop_agent().await;
         node.start_agent(dir, |_| {}).await;
+        node.master.set_zone(create_zone("10.9.0.3"));
+        for name in ["host", "bridge"] {
+            wait_until_seen(&node, name, "10.9.0.3 192.0.2.1").await;
+        }
         node.kill("bridge").await;
         assert_eq!(node.leftovers(dir), "");
     });
