@@ -162,6 +162,21 @@ pub(crate) enum Command {
     StreamExecutor(commands::work::stream::process::ProcessArgs),
 }
 
+impl Command {
+    /// Returns whether the command runs unattended, and so must exit even if its standard error hangs.
+    pub(crate) fn is_daemon(&self) -> bool {
+        matches!(
+            self,
+            Self::Master(_)
+                | Self::Agent(_)
+                | Self::Executor(_)
+                | Self::JobDriver(_)
+                | Self::StreamDriver(_)
+                | Self::StreamExecutor(_)
+        )
+    }
+}
+
 /// Flags shared by all commands that contact a cluster.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]

@@ -36,7 +36,7 @@ pub(crate) fn failure_code(outcome: &TaskOutcome) -> u8 {
 }
 
 /// Prints an error and returns its exit code.
-pub(crate) fn handle_error(error: &anyhow::Error) -> ExitCode {
+pub(crate) fn handle_error(error: &anyhow::Error, print: fn(&str)) -> ExitCode {
     if is_closed_pipe(error) {
         return ExitCode::SUCCESS;
     }
@@ -46,7 +46,7 @@ pub(crate) fn handle_error(error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(u8::try_from(usage.exit_code()).unwrap_or(USAGE));
     }
 
-    report(error);
+    print(&format!("error: {}", format_error(error)));
     ExitCode::from(code(error))
 }
 

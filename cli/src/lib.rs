@@ -68,8 +68,13 @@ pub fn main(build: BuildInfo) -> ExitCode {
         }
     };
 
-    match args::dispatch(cli) {
+    let is_daemon = cli.command.is_daemon();
+    let code = match args::dispatch(cli) {
         Ok(code) => code,
-        Err(error) => exit::handle_error(&error),
-    }
+        Err(error) if is_daemon => exit::handle_error(&error, output::queue_status),
+        Err(error) => exit::handle_error(&error, output::print_status),
+    };
+
+    tepui_std_ext::log_queue::flush();
+    code
 }

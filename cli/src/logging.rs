@@ -1,14 +1,15 @@
 //! Logging setup: the log filter, the destination and runtime verbosity changes.
 
-mod destination;
 mod json;
 
+use std::fs::File;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
 use tepui_proto::text::{escape_control, truncate};
+use tepui_std_ext::log_queue;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FmtContext;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, FormatEvent, FormatFields, Writer};
@@ -84,6 +85,8 @@ impl LogArgs {
     pub(crate) fn start(&self, default: &str) -> anyhow::Result<SetVerbosity> {
         let text = self.log.as_deref().unwrap_or(default);
         let filter = EnvFilter::try_new(text).with_context(|| format!("parse the log filter {text:?}"))?;
+        log_queue::start(|lines| tracing::warn!(lines, "dropped log lines, because the log was too slow"))
+            .context("start the log's thread")?;
         self.open_file()?;
 
         let is_colored =
@@ -92,7 +95,7 @@ impl LogArgs {
             .with_ansi(is_colored)
             .fmt_fields(SanitizedFields)
             .event_format(self.log_format)
-            .with_writer(|| destination::LogWriter)
+            .with_writer(|| log_queue::LogWriter)
             .with_env_filter(filter)
             .with_filter_reloading();
 
@@ -103,9 +106,12 @@ impl LogArgs {
         Ok(Arc::new(move |level| drop(handle.reload(filter_for_level(&text, level)))))
     }
 
-    /// Opens or reopens the log file, if there is one.
+    /// Opens or reopens the log file, if there is one. After an error, the log keeps its destination.
     pub(crate) fn open_file(&self) -> anyhow::Result<()> {
-        self.log_file.as_deref().map_or(Ok(()), destination::open)
+        let Some(path) = &self.log_file else { return Ok(()) };
+        let file = File::options().create(true).append(true).open(path);
+        log_queue::set_file(file.with_context(|| format!("open the log file {}", path.display()))?);
+        Ok(())
     }
 
     /// Logs the error that ends a server, unless the log is the same text stream on which the caller prints it.

@@ -75,9 +75,16 @@ pub fn print_text(text: &str) -> anyhow::Result<()> {
 pub(crate) fn print_status(text: &str) {
     let text = sanitize::escape_lines(&sanitize::redact_urls(text));
     if capture::CAPTURE.try_with(|capture| capture.add(&text)).is_err() {
+        // Earlier log lines come first.
+        tepui_std_ext::log_queue::flush();
         // A failure to write to standard error cannot be reported.
         let _ = writeln!(io::stderr(), "{text}");
     }
+}
+
+/// Like [`print_status`], but through the log's queue, so that it never blocks.
+pub(crate) fn queue_status(text: &str) {
+    tepui_std_ext::log_queue::print_stderr(&sanitize::escape_lines(&sanitize::redact_urls(text)));
 }
 
 /// Returns whether `NO_COLOR` is set (no-color.org).

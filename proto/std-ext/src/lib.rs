@@ -1,5 +1,5 @@
-//! Extensions of the standard library: atomic file writes, locks, the wall clock, and the display of durations and
-//! counts.
+//! Extensions of the standard library: atomic file writes, locks, the wall clock, the log queue, and the display of
+//! durations and counts.
 //!
 //! The package is internal and has no dependencies. It does I/O, so the cores of the master, the agent and the job
 //! framework must not use it.
@@ -7,5 +7,6 @@
 pub mod clock;
 pub mod duration;
 pub mod fs;
+pub mod log_queue;
 pub mod sync;
 pub mod text;

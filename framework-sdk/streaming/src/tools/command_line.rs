@@ -1,6 +1,6 @@
 //! Command-line interface of a program with user-defined functions.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use tepui_sdk::artifacts::LocalFile;
 use tepui_sdk::environment::MASTERS;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_std_ext::log_queue::{self, LogWriter, print_stderr};
 use tracing_subscriber::EnvFilter;
 
 use crate::language::job::{Job, edit, read_job_text};
@@ -103,25 +104,25 @@ impl Program {
 }
 
 fn main(program: &Program) -> ExitCode {
-    match run(Arguments::parse().command, program) {
+    let code = match run(Arguments::parse().command, program) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_stderr(&format!("error: {error:#}"));
             ExitCode::FAILURE
         }
-    }
-}
+    };
 
-fn print_stderr(text: &str) {
-    // If stderr is closed, there is nowhere to report the failure.
-    let _ = writeln!(io::stderr(), "{text}");
+    log_queue::flush();
+    code
 }
 
 fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
     let default = if matches!(command, Command::Submit(_)) { "warn" } else { DEFAULT_LOG_FILTER };
     let filter = std::env::var("TEPUI_LOG").unwrap_or_else(|_| default.to_owned());
     let filter = EnvFilter::try_new(&filter).with_context(|| format!("parse the log filter {filter:?}"))?;
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    log_queue::start(|lines| tracing::warn!(lines, "dropped log lines, because the log was too slow"))
+        .context("start the log's thread")?;
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LogWriter);
     // Keep a subscriber that the program's author has already installed.
     let _ = log.with_ansi(io::stderr().is_terminal()).try_init();
 
