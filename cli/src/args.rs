@@ -51,6 +51,8 @@ pub struct Cli {
 pub(crate) enum Command {
     /// Show what needs attention in the cluster, why, and what to do.
     Status(commands::inspect::status::StatusArgs),
+    /// Take the failure of a job, a stream or a driver off the list of problems.
+    Dismiss(commands::inspect::dismiss::DismissArgs),
     /// Run a master.
     Master(Box<commands::servers::master::MasterArgs>),
     /// Run an agent.
@@ -385,6 +387,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Security(args) => Box::pin(commands::access::security::run(args)).await,
         Command::Ca(args) => Box::pin(commands::access::ca::run(args)).await,
         Command::Status(args) => Box::pin(commands::inspect::status::run(args)).await,
+        Command::Dismiss(args) => Box::pin(commands::inspect::dismiss::run(args)).await,
         Command::Describe(args) => Box::pin(commands::inspect::task::describe(args)).await,
         Command::Kill(args) => Box::pin(commands::inspect::task::kill(args)).await,
         Command::Events(args) => Box::pin(commands::inspect::events::run(args)).await,

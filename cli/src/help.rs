@@ -9,7 +9,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Try it", &["demo", "local"]),
     ("Run work", &["job", "run", "stream", "volume", "spark", "flink"]),
     ("Supervise drivers", &["submit", "drivers", "wait", "restart-driver", "kill-driver"]),
-    ("Inspect the cluster", &["status", "events", "queue", "top", "usage", "state", "frameworks", "explain"]),
+    (
+        "Inspect the cluster",
+        &["status", "dismiss", "events", "queue", "top", "usage", "state", "frameworks", "explain"],
+    ),
     ("Debug tasks", &["tasks", "describe", "logs", "exec", "attach", "kill"]),
     ("Run servers", &["master", "agent", "doctor", "config"]),
     (

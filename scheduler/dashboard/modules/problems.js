@@ -1,5 +1,6 @@
 // Problems, as the master reports them: what is wrong, why, and what to do.
 
+import { actionButtons } from "./actions.js";
 import { now, pollCluster } from "./api.js";
 import { badge, card, objectLink } from "./components.js";
 import { h } from "./dom.js";
@@ -8,9 +9,13 @@ import * as format from "./format.js";
 /** @import { Problem } from "./types.js" */
 
 const EXPANDED_PROBLEMS = 10;
+const DISMISS = {
+  label: "Dismiss failure",
+  effect: "The work and its data are kept. The next failure is listed again.",
+};
 
 /** @param {Problem} problem */
-function problemItem({ kind, severity, object, related, since_ms, what, why, remedy, command, anchor }) {
+function problemItem({ kind, severity, object, related, since_ms, what, why, remedy, command, anchor, dismissible }) {
   return h("li.problem", { key: `${kind} ${object.parent} ${object.id}` },
     badge(severity),
     h("h3", {}, objectLink(object, format.capitalize(what))),
@@ -18,6 +23,8 @@ function problemItem({ kind, severity, object, related, since_ms, what, why, rem
     h("div", {},
       h("p.row", {}, format.capitalize(why), related.map((other) => objectLink(other))),
       h("p.row.muted", {}, format.capitalize(remedy), command && h("code.command", {}, command),
+        dismissible && actionButtons(object, ["dismiss"],
+          { dismiss: { ...DISMISS, title: `Dismiss the failure of ${object.kind} ${object.name}?` } }),
         anchor && h("small.end", {}, `troubleshooting.md#${anchor}`))));
 }
 

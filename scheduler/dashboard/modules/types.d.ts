@@ -30,6 +30,8 @@ export interface Problem {
   command?: string;
   /** Anchor in docs/operations/troubleshooting.md. */
   anchor?: string;
+  /** Of a past failure: whether the user may dismiss it. */
+  dismissible?: boolean;
 }
 
 /** `cluster`, which every page polls. */

@@ -139,9 +139,11 @@ impl Analyzer {
         found.extend(self.offers.find_problems(inputs));
         found.extend(self.limits.find_problems(app, inputs));
 
+        let (dismissed, found): (Vec<_>, Vec<_>) =
+            found.into_iter().partition(|problem| problem.is_dismissed(registry));
         let has_stepped_down = self.view.local.is_some() && view.local.is_none();
         let problem_events = self.tracker.update(found, now_ms, has_stepped_down);
-        monitor.problems.store(Arc::new(self.tracker.list_open()));
+        monitor.problems.store(Arc::new([self.tracker.list_open(), dismissed].concat()));
 
         let mut history = lock(&monitor.history);
         if !registry.cluster_id.is_empty() && *history.cluster_id != *registry.cluster_id {

@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
+use tepui_scheduler_core::Registry;
 
-use super::object::{Subject, abridge, capitalize};
+use super::object::{Subject, abridge, capitalize, quote};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -63,6 +64,8 @@ kinds! {
     TASK_CRASH_LOOP: "task_crash_loop", Warning, 0, "a-task-or-driver-fails";
     TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";
     DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
+    JOB_FAILED: "job_failed", Warning, 0, "a-batch-run-has-failed-or-is-overdue";
+    JOB_OVERDUE: "job_overdue", Warning, 0, "a-batch-run-has-failed-or-is-overdue";
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
     STREAM_RESULT: "stream_result", Warning, 0, "a-streams-result-is-at-risk";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
@@ -97,6 +100,8 @@ pub(super) struct Problem {
     pub(super) cause: Cause,
     /// The persistence ID of the volume that it is about.
     pub(super) volume: Option<String>,
+    /// The ID under which its driver's record notes a dismissal. A condition that lasts has none.
+    pub(super) failure_id: Option<String>,
 }
 
 /// Why a problem exists, and what to do about it.
@@ -149,7 +154,27 @@ impl Problem {
             subject,
             cause,
             volume: None,
+            failure_id: None,
         }
+    }
+
+    /// Makes a problem of a driver or a job dismissible. `occurrence` tells it from the next one of its kind.
+    pub(super) fn until_dismissed(mut self, occurrence: &str) -> Self {
+        let name = &self.subject.object.id;
+        self.failure_id = Some(format!("{}/{name}/{occurrence}", self.kind.name));
+        self.cause.remedy =
+            format!("{} To accept it, run `tepui dismiss {}`.", self.cause.remedy, quote(name)).into();
+        self
+    }
+
+    /// Returns the driver of a dismissible problem.
+    pub(super) fn driver_name(&self) -> &str {
+        self.subject.object.parent.as_ref().unwrap_or(&self.subject.object.id)
+    }
+
+    pub(super) fn is_dismissed(&self, registry: &Registry) -> bool {
+        let Some(id) = &self.failure_id else { return false };
+        registry.driver(self.driver_name()).is_some_and(|driver| driver.dismissed_failures.contains(id))
     }
 
     pub(super) fn since(self, wall_ms: u64) -> Self {

@@ -7,7 +7,7 @@ use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Object};
-use tepui_scheduler_core::registry::DriverRecord;
+use tepui_scheduler_core::registry::{DismissFailures, DriverRecord};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tepui_std_ext::text::format_count;
@@ -135,6 +135,22 @@ impl<'a> Report<'a> {
         self.list_problems(None, ObjectFilter { kind: Some(kind), id: Some(id), parent }).0.into()
     }
 
+    /// Returns the failures of one object. Dismissed ones count, so that a dismissal can be repeated.
+    pub(crate) fn find_failures(&self, object: ObjectFilter<'_>) -> Option<DismissFailures> {
+        let mut dismissal: Option<DismissFailures> = None;
+        for problem in self.problems.iter() {
+            if let Some(id) = &problem.failure_id
+                && object.matches_object(&problem.subject.object)
+                && self.sees(&problem.subject)
+            {
+                let dismissal = dismissal.get_or_insert_default();
+                problem.driver_name().clone_into(&mut dismissal.name);
+                dismissal.failures.push(id.clone());
+            }
+        }
+        dismissal
+    }
+
     /// Returns why a driver or a job cannot start.
     pub(crate) fn waiting_reason(&self, kind: &str, id: &str, parent: Option<&str>) -> Option<String> {
         let filter = ObjectFilter { kind: Some(kind), id: Some(id), parent };
@@ -175,10 +191,8 @@ impl<'a> Report<'a> {
         }
 
         for kind in KINDS.iter() {
-            let open = self
-                .problems
-                .iter()
-                .filter(|problem| problem.kind.name == kind.name && self.sees(&problem.subject));
+            let open =
+                self.problems.iter().filter(|problem| problem.kind.name == kind.name && self.lists(problem));
             write_sample(text, name, &[("kind", kind.name.to_owned())], open.count() as f64);
         }
     }
@@ -188,7 +202,7 @@ impl<'a> Report<'a> {
         let others = self.problems.iter().filter(|problem| problem.kind.name != problem::NO_LEADER.name);
         let all = no_leader.into_iter().chain(others);
         let all: Vec<_> =
-            all.filter(|problem| filter.matches(&problem.subject) && self.sees(&problem.subject)).collect();
+            all.filter(|problem| filter.matches(&problem.subject) && self.lists(problem)).collect();
 
         let kinds = all.chunk_by(|left, right| left.kind.name == right.kind.name);
         let listed = kinds.flat_map(|problems| problems.iter().take(MAX_LISTED_PROBLEMS));
@@ -206,6 +220,11 @@ impl<'a> Report<'a> {
             "since_ms": problem.since_ms, "what": problem.what, "why": cause.why, "remedy": cause.remedy,
             "command": cause.command, "anchor": kind.anchor,
         });
+        if problem.failure_id.is_some() {
+            let driver = problem.driver_name();
+            value["dismissible"] =
+                self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, driver).into();
+        }
         if let Some(volume) = &problem.volume {
             value["volume"] = volume.as_str().into();
         }
@@ -219,6 +238,10 @@ impl<'a> Report<'a> {
             }
             _ => problem.cause.without_quota(),
         }
+    }
+
+    fn lists(&self, problem: &Problem) -> bool {
+        self.sees(&problem.subject) && !problem.is_dismissed(&self.registry)
     }
 
     fn sees(&self, subject: &Subject) -> bool {

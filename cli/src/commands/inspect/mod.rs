@@ -1,6 +1,7 @@
 //! Commands that inspect the cluster and debug its tasks.
 
 pub mod attach;
+pub(crate) mod dismiss;
 pub(crate) mod events;
 pub mod exec;
 pub mod explain;

@@ -21,6 +21,7 @@ mod io;
 mod job;
 mod offers;
 mod placement;
+mod results;
 pub mod schedule;
 mod scheduler;
 mod service;

@@ -62,6 +62,7 @@ impl Job {
             signal: exit.signal,
             expire_after_ms: self.spec().expire_after_ms,
             expires_at_ms: self.expiry.due_at_ms,
+            results: self.summarize_results(context.now_ms),
         }
     }
 

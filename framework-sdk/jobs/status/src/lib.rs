@@ -8,8 +8,8 @@ pub mod needs;
 mod views;
 
 pub use views::{
-    Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
-    RunStatus, TaskSummary, UploadedFile, WaitingCause,
+    Blocked, BlockedAction, Counts, Endpoint, FailedRun, JobDemand, JobEvent, JobState, JobStatus,
+    JobSummary, Plan, RunResults, RunStatus, TaskSummary, UploadedFile, WaitingCause,
 };
 
 /// The register in which a restore of the masters leaves its time for a job driver, as decimal Unix milliseconds. The

@@ -81,6 +81,30 @@ pub struct JobSummary {
     /// When it is deleted. Absent while it runs, or while another job needs its result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
+    /// Absent for a service, for a stopped job, and from a driver before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub results: Option<RunResults>,
+}
+
+/// How the recent runs of a batch job went.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunResults {
+    /// The last run that failed, unless a later one has succeeded.
+    pub failed: Option<FailedRun>,
+    /// When the last successful run ended.
+    pub succeeded_at_ms: Option<u64>,
+    /// A run that takes unusually long, and keeps the next scheduled one from starting.
+    pub overdue_run: Option<u64>,
+}
+
+/// A run that has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedRun {
+    pub run: u64,
+    pub finished_at_ms: u64,
+    pub counts: Counts,
+    /// Whether it never started, because a job in its `after` did not succeed.
+    pub is_due_to_dependency: bool,
 }
 
 impl JobSummary {
@@ -300,6 +324,7 @@ mod tests {
                 signal: None,
                 expire_after_ms: None,
                 expires_at_ms: None,
+                results: None,
             };
             assert_eq!(summary.waiting(), Some((expected, reason)));
         }

@@ -141,6 +141,7 @@ pub enum OperatorCall {
     /// The shell has authorized it against the driver's submitter, which the request names.
     QueueRequest(crate::registry::QueueRequest),
     RemoveDriver(String),
+    DismissFailures(crate::registry::DismissFailures),
     /// A read-only call that needs the leader's allocator.
     ExplainOffers(FrameworkId),
 }

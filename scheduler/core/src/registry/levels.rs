@@ -146,6 +146,7 @@ impl Operation {
             | Operation::MarkSilent(_)
             | Operation::QueueRequest(_)
             | Operation::RemoveDriver(_) => SHARING_LEVEL,
+            Operation::DismissFailures(_) => DURABILITY_LEVEL,
             Operation::RaiseLevel(_) => 1,
             Operation::Bootstrap(_) => BOOTSTRAP_LEVEL,
             Operation::ReplaceDriver(_) => REPLACE_LEVEL,

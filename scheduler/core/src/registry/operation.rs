@@ -15,8 +15,8 @@ use super::route_claims::ClaimRoutes;
 use super::security::{ChangeSecurity, SecretRecord};
 use super::settings::{SetQuotas, SetWeights};
 use super::supervision::{
-    KillDriver, LaunchDriver, ObserveDriver, QueueRequest, RemoveDriver, RenewLease, ReplaceDriver,
-    StateBatch, StateCas, StateDelete, SubmitDriver,
+    DismissFailures, KillDriver, LaunchDriver, ObserveDriver, QueueRequest, RemoveDriver, RenewLease,
+    ReplaceDriver, StateBatch, StateCas, StateDelete, SubmitDriver,
 };
 
 use super::fleet::{
@@ -47,7 +47,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 130"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 129, 130"
     )]
     pub operation: Option<Operation>,
 }
@@ -119,6 +119,8 @@ pub enum Operation {
     QueueRequest(QueueRequest),
     #[prost(message, tag = "123")]
     RemoveDriver(RemoveDriver),
+    #[prost(message, tag = "129")]
+    DismissFailures(DismissFailures),
     #[prost(message, tag = "50")]
     DrainAgent(DrainAgent),
     #[prost(message, tag = "51")]

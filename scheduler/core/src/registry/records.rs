@@ -359,6 +359,9 @@ pub struct DriverRecord {
     /// Whether `message` is a denial of the next launch.
     #[prost(bool, optional, tag = "22")]
     pub launch_denied: Option<bool>,
+    /// IDs of the dismissed failures of the driver and its jobs, newest last. Bounded.
+    #[prost(string, repeated, tag = "30")]
+    pub dismissed_failures: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

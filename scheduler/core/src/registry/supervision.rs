@@ -184,3 +184,13 @@ pub struct RemoveDriver {
     #[prost(string, optional, tag = "2")]
     pub submitter: Option<String>,
 }
+
+/// Records that a user has taken note of failures of a driver or of its jobs.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct DismissFailures {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The IDs that the monitor has given them.
+    #[prost(string, repeated, tag = "2")]
+    pub failures: Vec<String>,
+}

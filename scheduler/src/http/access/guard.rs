@@ -210,6 +210,7 @@ pub(super) fn for_change<'a>(
         | OperatorCall::KillDriver(_)
         | OperatorCall::QueueRequest(_)
         | OperatorCall::RemoveDriver(_)
+        | OperatorCall::DismissFailures(_)
         | OperatorCall::UpdateDriver(_)
         | OperatorCall::RestartDriver(_)
         | OperatorCall::StateCas(_)

@@ -30,6 +30,7 @@ use crate::http::middleware::redirect;
 use crate::http::middleware::unknown::refuse_value;
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
+use crate::monitor::{ObjectFilter, Report};
 use crate::runtime::role::Role;
 use crate::security::api::AuditDetail;
 use crate::view::tasks;
@@ -99,9 +100,9 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 fn refuse_action(kind: &str, action: &str) -> HttpError {
     let actions: &[&str] = match kind {
         "task" => &["kill"],
-        "driver" => &["kill", "restart"],
-        "stream" => &["kill", "restart", "scale", "savepoint"],
-        "job" => &["scale", "rollback", "stop"],
+        "driver" => &["kill", "restart", "dismiss"],
+        "stream" => &["kill", "restart", "scale", "savepoint", "dismiss"],
+        "job" => &["scale", "rollback", "stop", "dismiss"],
         "agent" => &["drain", "reactivate"],
         "master" => &["transfer"],
         "role" => &["set_quota", "set_policy"],
@@ -162,6 +163,7 @@ impl ActionExecutor<'_> {
                 let changes = require(&self.request.policy, "policy")?;
                 return self.change_role(|registry| roles::change_policy(registry, id, changes)).await;
             }
+            ("driver" | "stream" | "job", "dismiss") => (self.build_dismissal()?, "dismissed the failure of"),
             ("task", "kill") => return self.kill_task().await,
             ("master", "transfer") => return self.transfer_leadership().await,
             ("job", "scale") => {
@@ -202,6 +204,17 @@ impl ActionExecutor<'_> {
             unknown_outcome(error.reason())
         } else {
             error
+        })
+    }
+
+    fn build_dismissal(&self) -> Result<OperatorCall, HttpError> {
+        let ActionRequest { kind, id, parent, .. } = &self.request;
+        let parent = if kind == "job" { Some(require(parent, "parent")?.as_str()) } else { None };
+        let object = ObjectFilter { kind: Some(kind), id: Some(id), parent };
+
+        let dismissal = Report::new(self.app, &self.caller.viewer).find_failures(object);
+        dismissal.map(OperatorCall::DismissFailures).ok_or_else(|| {
+            HttpError::not_found(format!("{kind} {id:?} has no failure to dismiss; see `tepui status`"))
         })
     }
 

@@ -8,6 +8,7 @@ pub(super) mod offers;
 mod placement;
 mod queue;
 mod routes;
+mod runs;
 pub(super) mod secrets;
 pub(super) mod tasks;
 mod volumes;
@@ -41,6 +42,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     problems.extend(routes::find_problems(inputs.registry));
     problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));
+    problems.extend(runs::find_problems(inputs));
     problems.extend(needs::find_problems(inputs));
     problems.extend(secrets::find_problems(inputs));
     problems.extend(queue::find_problems(inputs));

@@ -20,9 +20,6 @@ use crate::monitor::queue::{DemandIndex, advise_timeout, refine_cause};
 use crate::monitor::streams;
 use crate::view::tasks;
 
-/// How long a failure counts as a problem. Nothing else ends it if the driver is not submitted again.
-const FAILED_DRIVER_TTL_MS: u64 = 3_600_000;
-const FAILED_STREAM_TTL_MS: u64 = 24 * FAILED_DRIVER_TTL_MS;
 /// Maximum number of waiting jobs of one driver that are explained.
 const MAX_WAITING_JOBS: usize = 200;
 const MAX_BLOCKED_PER_JOB: usize = 20;
@@ -88,6 +85,15 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     problems
 }
 
+fn allow_dismissal_if_ended(problem: Problem, driver: &DriverRecord) -> Problem {
+    if !driver.has_ended() {
+        return problem;
+    }
+
+    // A submission can fail without a launch, and so without a new generation.
+    problem.until_dismissed(&format!("{}/{}", driver.generation, driver.submitted_wall_ms))
+}
+
 fn logs_command(driver: &DriverRecord) -> String {
     format!("tepui logs {} --stderr", quote(driver.name()))
 }
@@ -137,14 +143,8 @@ impl Detector<'_> {
         let last_ms = ended.clone().next().map_or(driver.submitted_wall_ms, |attempt| attempt.ended_at_ms());
 
         let (kind, predicate, mut why, since_ms) = if driver.state() == DriverState::DriverFailed {
-            let (kind, ttl_ms) = if streams::is_stream(registry, driver.name()) {
-                (problem::STREAM_FAILED, FAILED_STREAM_TTL_MS)
-            } else {
-                (problem::DRIVER_FAILED, FAILED_DRIVER_TTL_MS)
-            };
-            if now_ms.saturating_sub(last_ms) >= ttl_ms {
-                return None;
-            }
+            let is_stream = streams::is_stream(registry, driver.name());
+            let kind = if is_stream { problem::STREAM_FAILED } else { problem::DRIVER_FAILED };
             (kind, "has failed", driver.message.clone(), last_ms)
         } else {
             // An update or a new submission clears `failed_at_ms`.
@@ -187,7 +187,9 @@ impl Detector<'_> {
             command = format!("tepui stream status {}", quote(driver.name()));
             subject = Subject::status(registry, driver);
         }
-        Some(Problem::new(kind, subject, predicate, Cause::new(&why, remedy, &command)).since(since_ms))
+
+        let problem = Problem::new(kind, subject, predicate, Cause::new(&why, remedy, &command));
+        Some(allow_dismissal_if_ended(problem.since(since_ms), driver))
     }
 
     fn check_stream(&self, driver: &DriverRecord) -> Option<Problem> {
@@ -223,19 +225,14 @@ impl Detector<'_> {
 
     /// Reports the problems that a stream's driver has raised. Once it has ended, it can no longer clear them.
     fn list_raised_problems(&self, driver: &DriverRecord) -> Vec<Problem> {
-        let Inputs { registry, now_ms, .. } = self.inputs;
-        let ended_ms = driver.attempts.last().map_or(0, |attempt| attempt.ended_at_ms());
-        if driver.has_ended() && now_ms.saturating_sub(ended_ms) >= FAILED_STREAM_TTL_MS {
-            return Vec::new();
-        }
-
+        let registry = self.inputs.registry;
         let convert = |raised: &StreamProblem| {
             let kind = shorten(&raised.kind);
             let command = format!("tepui stream status {}", quote(driver.name()));
             let cause = Cause::reported(&raised.message, &raised.remedy, &command);
             let subject = Subject::status(registry, driver);
             let problem = Problem::new(problem::STREAM_RESULT, subject, &format!("reports {kind}"), cause);
-            Problem { key: format!("{}/{kind}", problem.key), ..problem }
+            allow_dismissal_if_ended(Problem { key: format!("{}/{kind}", problem.key), ..problem }, driver)
         };
         streams::read_alarms(registry, driver.name())
             .problems

@@ -244,6 +244,27 @@ fn overlapping_runs_follow_their_policy() {
 }
 
 #[test]
+fn a_failed_run_is_reported_until_one_succeeds_and_so_is_one_that_hangs() {
+    let mut cluster = every_minute(OverlapPolicy::Skip, MissedPolicy::Skip, None);
+    let read = |cluster: &mut TestCluster| {
+        let results = cluster.status("a").summary.results.unwrap();
+        (results.failed.map(|failed| failed.run), results.overdue_run)
+    };
+
+    cluster.advance(70_000);
+    cluster.end("a", TaskFailed);
+    cluster.advance(60_000);
+    cluster.restart();
+    assert_eq!(read(&mut cluster), (Some(1), None));
+
+    cluster.advance(60_000);
+    assert_eq!(read(&mut cluster), (Some(1), Some(2)));
+
+    cluster.end("a", TaskFinished);
+    assert_eq!(read(&mut cluster), (None, None));
+}
+
+#[test]
 fn launches_pause_until_earlier_ones_are_confirmed() {
     let mut cluster = TestCluster::new(1, 3_000);
     cluster.loses_accepts = true;

@@ -64,6 +64,9 @@ impl Master {
             OperatorCall::SetRolePolicy(policy) => result = self.on_set_role_policy(request, policy),
             OperatorCall::QueueRequest(call) => result = self.on_queue_request(request, call),
             OperatorCall::RemoveDriver(name) => result = self.on_remove_driver(request, name, principal),
+            OperatorCall::DismissFailures(call) => {
+                result = self.on_dismiss_failures(request, call, principal)
+            }
             OperatorCall::ExplainOffers(id) => self.on_explain_offers(request, &id),
             OperatorCall::RenewLease(call) => {
                 self.with_supervisor(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));

@@ -1,5 +1,5 @@
-//! Operator calls on the stores that roles share: role policies, queued requests and the removal of drivers. Also
-//! words the errors of the bounds that `apply` enforces.
+//! Operator calls on the stores that roles share: role policies, queued requests, dismissals and the removal of
+//! drivers. Also words the errors of the bounds that `apply` enforces.
 
 use tepui_proto::registers::{MAX_QUEUED_REQUESTS, QUEUED_REQUEST_PREFIX};
 use tepui_proto::tepui::operator::{DriverSpec, Response, RolePolicy, response};
@@ -12,8 +12,8 @@ use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::master::proposals::Pending;
 use crate::registry::{
-    MAX_KEY_BYTES, MAX_REGISTER_BYTES, Operation, Outcome, QueueRequest, Registry, RejectReason,
-    RemoveDriver, is_policy_role,
+    DismissFailures, MAX_KEY_BYTES, MAX_REGISTER_BYTES, Operation, Outcome, QueueRequest, Registry,
+    RejectReason, RemoveDriver, is_policy_role,
 };
 use crate::validation::{Rejection, RejectionKind};
 
@@ -23,6 +23,7 @@ pub(crate) enum StoreCall {
     SetRolePolicy,
     QueueRequest(String),
     RemoveDriver(String),
+    DismissFailures,
 }
 
 impl Master {
@@ -79,6 +80,20 @@ impl Master {
 
         let remove = RemoveDriver { name: name.clone(), submitter: driver.principal().map(str::to_owned) };
         self.propose_store_call(request, Operation::RemoveDriver(remove), StoreCall::RemoveDriver(name))
+    }
+
+    pub(crate) fn on_dismiss_failures(
+        &mut self,
+        request: RequestId,
+        call: DismissFailures,
+        principal: Option<&str>,
+    ) -> Result<(), Rejection> {
+        let name = call.name.as_str();
+        let driver = self.registry.driver(name).cloned().ok_or_else(|| describe_unknown_driver(name))?;
+        let requirements = [(Action::ManageDrivers, Object::driver(&driver))];
+        self.authorize(&Subject::authenticated(principal), ("a dismissal for driver", name), &requirements)?;
+
+        self.propose_store_call(request, Operation::DismissFailures(call), StoreCall::DismissFailures)
     }
 
     /// Adds to the denial of a submission that another owner's driver holds its name, if that is the only cause.
@@ -139,6 +154,8 @@ impl Master {
             StoreCall::SetRolePolicy => response::Type::SetRolePolicy,
             StoreCall::QueueRequest(_) => response::Type::QueueRequest,
             StoreCall::RemoveDriver(_) => response::Type::RemoveDriver,
+            // It is an action, and no call of the operator API.
+            StoreCall::DismissFailures => response::Type::Unknown,
         };
 
         if *outcome == Outcome::Done {

@@ -15,7 +15,7 @@ use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::policies::top_level_role_of;
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
 use crate::registry::supervision::{
-    KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, SubmitDriver,
+    DismissFailures, KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, SubmitDriver,
 };
 
 /// Maximum number of drivers, including terminated ones.
@@ -24,6 +24,8 @@ pub const MAX_DRIVERS: usize = 1000;
 pub const MAX_ATTEMPTS: usize = 50;
 /// Maximum number of counted failures kept per driver, regardless of its restart budget.
 const MAX_FAILURES: usize = 1000;
+/// Maximum number of dismissed failures kept per driver.
+const MAX_DISMISSED_FAILURES: usize = 1000;
 /// Added to an exclusive lease, because cluster time is rounded and gains a millisecond with each leader.
 const LEASE_MARGIN_MS: u64 = 100;
 
@@ -77,6 +79,7 @@ impl ApplyContext<'_> {
             attempts: old.attempts,
             tombstones: old.tombstones,
             scope: old.scope,
+            dismissed_failures: old.dismissed_failures,
             // A driver that was killed while unreachable may still be running.
             exclusive_until_ms: old.exclusive_until_ms,
             submitted_wall_ms: self.tables.wall_ms,
@@ -94,6 +97,19 @@ impl ApplyContext<'_> {
         } else {
             driver.kill = Some(DriverKill { grace_ms: kill.grace_ms });
         }
+
+        self.put_driver(driver);
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn dismiss_failures(&mut self, dismiss: &DismissFailures) -> Result<Outcome, RejectReason> {
+        let stored = self.tables.driver(&dismiss.name).ok_or(RejectReason::UnknownDriver)?;
+        let mut driver = DriverRecord::clone(stored);
+
+        let dismissed = &mut driver.dismissed_failures;
+        dismissed.retain(|failure| !dismiss.failures.contains(failure));
+        dismissed.extend_from_slice(&dismiss.failures);
+        dismissed.drain(..dismissed.len().saturating_sub(MAX_DISMISSED_FAILURES));
 
         self.put_driver(driver);
         Ok(Outcome::Done)

@@ -127,6 +127,7 @@ impl ApplyContext<'_> {
             Operation::SetRolePolicy(policy) => self.set_role_policy(policy),
             Operation::ClaimRoutes(change) => Ok(self.claim_routes(change)),
             Operation::QueueRequest(request) => self.queue_request(request),
+            Operation::DismissFailures(dismiss) => self.dismiss_failures(dismiss),
             Operation::RemoveDriver(remove) => self.remove_driver(remove),
             Operation::Operate(operate) => self.operate(operate),
             Operation::ChangeSecurity(change) => self.change_security(change),

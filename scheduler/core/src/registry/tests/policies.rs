@@ -127,3 +127,19 @@ fn only_a_terminated_driver_is_removed_and_its_registers_go_with_it() {
     assert_eq!(fixture.apply(remove()), Outcome::Done);
     assert!(fixture.registry.drivers.is_empty() && fixture.registry.registers.is_empty());
 }
+
+#[test]
+fn dismissals_are_bounded_and_outlast_a_new_submission() {
+    let mut fixture = setup(RolePolicy::default());
+    submit(&mut fixture, "d", "a");
+    for numbers in [0..600, 500..1001] {
+        let failures = numbers.map(|number: u32| number.to_string()).collect();
+        let dismiss = crate::registry::DismissFailures { name: "d".to_owned(), failures };
+        assert_eq!(fixture.apply(Operation::DismissFailures(dismiss)), Outcome::Done);
+    }
+
+    fixture.apply(Operation::KillDriver(KillDriver { name: "d".to_owned(), ..Default::default() }));
+    submit(&mut fixture, "d", "a");
+    let expected: Vec<_> = (1..1001).map(|number: u32| number.to_string()).collect();
+    assert_eq!(fixture.registry.driver("d").unwrap().dismissed_failures, expected);
+}
