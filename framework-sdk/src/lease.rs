@@ -3,9 +3,13 @@
 //! `Lease::keep` returns when the lease is lost, and the program must then stop itself. Fencing protects the registers
 //! regardless; the lease only bounds how long two generations run at the same time. An exclusive driver, whose
 //! generations must not overlap at all, calls `Lease::acquire` first.
+//!
+//! Renewals also report what the driver waits for, so that the leader can move it off a broken host.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use tepui_proto::observation::{Observation, POLL_INTERVAL, Recorder};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,6 +24,12 @@ use crate::transport::SetupError;
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 const RENEWALS_PER_SUSPICION_TIMEOUT: u32 = 5;
+
+/// Returns the recorder whose waits this process's lease reports. Register writes are recorded automatically.
+pub fn waits() -> &'static Recorder {
+    static RECORDER: LazyLock<Recorder> = LazyLock::new(|| Recorder::new(std::time::Instant::now));
+    &RECORDER
+}
 
 /// Why the lease was lost. The driver must stop immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -55,6 +65,9 @@ pub struct Lease {
     suspicion_timeout: Option<watch::Sender<Option<Duration>>>,
     /// The renewal interval that the leader has named for a fenced driver that shares its host with others.
     shared_interval: Option<Duration>,
+    leader_takes_observations: bool,
+    /// Whether the last renewal reported a wait.
+    has_reported_wait: bool,
 }
 
 impl Lease {
@@ -73,6 +86,8 @@ impl Lease {
             renewed_at: None,
             suspicion_timeout: None,
             shared_interval: None,
+            leader_takes_observations: false,
+            has_reported_wait: false,
         }
     }
 
@@ -124,8 +139,27 @@ impl Lease {
             let fenced_interval =
                 self.shared_interval.unwrap_or(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
             let interval = self.renewal_interval.min(fenced_interval);
-            tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)).await;
+            let due_at = self.lost_at(renewed_at).min(Instant::now() + interval);
+            let _is_early = tokio::time::timeout_at(due_at, self.wait_for_news()).await.is_ok();
         }
+    }
+
+    /// Returns when there is a wait to report, or the end of one.
+    async fn wait_for_news(&self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.has_reported_wait || self.observe().is_some_and(|seen| !seen.waits.is_empty()) {
+                return;
+            }
+        }
+    }
+
+    fn observe(&self) -> Option<Observation> {
+        let mut observation = waits().observe();
+        if observation.waits.is_empty() {
+            observation.reached.clear();
+        }
+        (self.leader_takes_observations && observation != Observation::default()).then_some(observation)
     }
 
     /// Returns how long the driver may be silent without being suspected.
@@ -148,7 +182,10 @@ impl Lease {
                 return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
 
-            let call = renew_lease(&self.name, self.generation);
+            let observation = self.observe();
+            self.has_reported_wait = observation.as_ref().is_some_and(|seen| !seen.waits.is_empty());
+            let call = renew_lease(&self.name, self.generation, observation);
+
             // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout. But a leader
             // that is found again and again is only slow, and gets the full time to respond.
             let attempt_timeout = if unanswered > 1 {
@@ -166,6 +203,7 @@ impl Lease {
                         return Err(LeaseLost::Replaced { generation: renewed.generation() });
                     }
 
+                    self.leader_takes_observations = renewed.takes_observations();
                     if let Some(lease_ms) = renewed.lease_ms.filter(|lease_ms| *lease_ms > 0) {
                         self.duration = Duration::from_millis(lease_ms);
                         self.renewal_interval = self.renewal_interval.min(self.duration / 3);

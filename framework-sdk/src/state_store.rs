@@ -11,11 +11,14 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_proto::observation::{Cause, Subject};
 use thiserror::Error;
 use tokio::time::Instant;
 
 pub use self::reader::{RegisterEntry, RegisterReader};
 use crate::environment::DriverEnvironment;
+use crate::leader_call::CallError;
+use crate::lease::waits;
 use crate::operator::tepui_client::{new_call, state_cas, state_get};
 use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::response::state_cas::Result as CasResult;
@@ -181,7 +184,16 @@ impl RegisterClient {
     }
 
     async fn write(&self, call: &Call) -> Result<Cas, RegisterError> {
-        let response = match self.client.tepui_with(call, Some(&self.token), self.deadline()).await {
+        let attempt = waits().begin(Subject::Leader);
+        let response = self.client.tepui_with(call, Some(&self.token), self.deadline()).await;
+        match &response {
+            Err(OperatorError::Call(CallError::Unreachable(_) | CallError::Unknown(_))) => {
+                attempt.fail(Cause::Link)
+            }
+            _ => attempt.succeed(),
+        }
+
+        let response = match response {
             Err(error) if self.client.is_fenced(&error) => {
                 return Ok(Cas::Fenced { generation: self.generation.saturating_add(1) });
             }

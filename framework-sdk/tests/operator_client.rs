@@ -150,6 +150,7 @@ fn lease_response(valid: bool) -> Response {
         lease_ms: Some(400),
         suspicion_ms: None,
         renew_ms: None,
+        ..Default::default()
     };
     Response {
         r#type: Some(response::Type::RenewLease as i32),
@@ -193,6 +194,7 @@ async fn a_fenced_lease_is_renewed_within_the_suspicion_timeout() {
             lease_ms: None,
             suspicion_ms: Some(500),
             renew_ms: None,
+            ..Default::default()
         };
         Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
     });
@@ -215,6 +217,7 @@ async fn a_fenced_lease_is_renewed_at_the_interval_that_the_leader_names() {
             lease_ms: None,
             suspicion_ms: Some(3_600_000),
             renew_ms: Some(10),
+            ..Default::default()
         };
         Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
     });

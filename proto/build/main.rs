@@ -46,6 +46,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     for field in BOXED {
         config.boxed(field);
     }
+    // prost derives neither for a message with a list of messages, but the released `RenewLease` has both.
+    for message in [".tepui.observation.Observation", ".tepui.operator.Call.RenewLease"] {
+        config.message_attribute(message, "#[derive(Eq, Hash)]");
+    }
     config.compile_well_known_types().out_dir(&out).include_file("modules.rs").compile_fds(descriptors)?;
     Ok(())
 }

@@ -25,6 +25,7 @@ mod http;
 pub mod ids;
 #[doc(hidden)]
 pub mod legacy_text;
+pub mod observation;
 pub mod outcome;
 pub mod payload;
 pub mod placement;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_proto::observation::Observation;
 use tepui_proto::wire;
 use tokio::time::Instant;
 
@@ -194,7 +195,8 @@ pub(crate) fn state_cas(
     Call { state_cas, ..new_call(Type::StateCas) }
 }
 
-pub(crate) fn renew_lease(name: &str, generation: u64) -> Call {
-    let renew_lease = Some(call::RenewLease { name: Some(name.to_owned()), generation: Some(generation) });
+pub(crate) fn renew_lease(name: &str, generation: u64, observation: Option<Observation>) -> Call {
+    let renew_lease =
+        Some(call::RenewLease { name: Some(name.to_owned()), generation: Some(generation), observation });
     Call { renew_lease, ..new_call(Type::RenewLease) }
 }

@@ -25,6 +25,7 @@ pub mod authorization;
 pub mod conversion;
 pub mod digest;
 pub mod ids;
+pub mod judge;
 pub mod master;
 pub mod rate_limits;
 pub mod registry;

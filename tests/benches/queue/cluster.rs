@@ -226,7 +226,11 @@ impl InProcessCluster {
                     bail!("the master rejected a call: {reason}")
                 }
                 Effect::Close { connection } => bail!("the master closed stream {connection}"),
-                Effect::Reply { .. } | Effect::Changed(_) | Effect::Log(_) | Effect::Audit(_) => {}
+                Effect::Reply { .. }
+                | Effect::Changed(_)
+                | Effect::Log(_)
+                | Effect::Audit(_)
+                | Effect::GiveWay { .. } => {}
             }
         }
 

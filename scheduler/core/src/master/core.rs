@@ -260,6 +260,7 @@ impl Master {
             }
             Input::VoterLevel(level) => self.on_voter_level(level),
             Input::ConsistencyCheck(checkpoint) => self.on_consistency_check(checkpoint),
+            Input::Observed { .. } => {}
             Input::Tick => self.on_tick(),
         }
     }

@@ -1,5 +1,6 @@
 //! Effects: the outputs of the master core, which the runtime performs.
 
+use tepui_proto::observation::Cause;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
@@ -41,6 +42,10 @@ pub enum Effect {
     },
     /// Signals a change of leader-local state: offers or connections.
     Changed(LocalChange),
+    /// Asks the runtime to transfer the leadership to another voter, if one is fit to lead.
+    GiveWay {
+        cause: Cause,
+    },
     /// Writes a log line for operators.
     Log(LogEvent),
     /// Writes an entry to the audit log.

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use tepui_proto::observation::Observation;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
 use super::fleet::FleetCall;
 use crate::ids::{AgentId, FrameworkId};
+use crate::judge::Observer;
 use crate::registry::{ConsistencyCheck, Outcome, Registry};
 
 /// ID of an event stream. The runtime assigns it and never reuses it within one process.
@@ -105,6 +107,8 @@ pub enum Input {
     ConsistencyCheck(ConsistencyCheck),
     /// The current `host:port` of all masters.
     Masters(Vec<String>),
+    /// The current waits of an authenticated agent, which needs no session, or of a master.
+    Observed { observer: Observer, observation: Observation },
     /// A timer tick. Send it no later than the last `WakeAt`, and at least once a second.
     Tick,
 }

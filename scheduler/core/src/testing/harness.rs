@@ -37,6 +37,8 @@ pub struct Harness {
     pub queue: VecDeque<(ProposalId, Envelope)>,
     pub log_events: Vec<LogEvent>,
     pub audit_events: Vec<AuditEvent>,
+    /// How often the master has asked to transfer its leadership.
+    pub transfers: usize,
     /// The authenticated principal of the calls from now on.
     pub principal: Option<String>,
     /// Region and zone of the masters elected from now on.
@@ -85,6 +87,7 @@ impl Harness {
             queue: VecDeque::new(),
             log_events: Vec::new(),
             audit_events: Vec::new(),
+            transfers: 0,
             principal: None,
             domain: None,
             to_frameworks: BTreeMap::new(),
@@ -215,6 +218,7 @@ impl Harness {
             }
             Effect::WakeAt { cluster_ms } => self.wake_ms = Some(cluster_ms),
             Effect::Changed(_) => {}
+            Effect::GiveWay { .. } => self.transfers += 1,
             Effect::Log(entry) => self.log_events.push(entry),
             Effect::Audit(event) => self.audit_events.push(*event),
         }

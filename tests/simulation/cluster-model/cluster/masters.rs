@@ -383,7 +383,7 @@ impl World {
                 let (instance, timer_id) = (master.instance, Some(master.timer_id));
                 self.event_queue.push(at.max(self.now), Event::MasterTick { node, instance, timer_id });
             }
-            core::Effect::Changed(_) | core::Effect::Audit(_) => {}
+            core::Effect::Changed(_) | core::Effect::Audit(_) | core::Effect::GiveWay { .. } => {}
             core::Effect::Log(line) => {
                 self.log(|| format!("master {node}: {} {:?}", line.message, line.fields));
             }

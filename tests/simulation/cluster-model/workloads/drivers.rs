@@ -203,6 +203,7 @@ impl World {
         let call = operator::call::RenewLease {
             name: Some(DRIVER_NAME.to_owned()),
             generation: Some(driver.generation),
+            ..Default::default()
         };
         let token = driver.token.clone();
         self.last_call_number += 1;

@@ -81,6 +81,7 @@ fn respond(log: &Mutex<MockRegister>, call: &tepui::Call, token: Option<&str>) -
         valid: Some(renewal.generation() == log.generation),
         generation: Some(log.generation),
         lease_ms: Some(900),
+        ..Default::default()
     });
     tepui::Response { r#type: kind(response::Type::RenewLease), renew_lease, ..Default::default() }
 }

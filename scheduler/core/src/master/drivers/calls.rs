@@ -470,6 +470,7 @@ fn renewal_response(cx: &Context<'_>, driver: &DriverRecord, valid: bool) -> ope
         suspicion_ms: (timeout_ms > 0).then_some(timeout_ms),
         // One driver must still suffice to show that its host is alive: the others may exit while the agent restarts.
         renew_ms: cx.failure_detector.is_shared(&driver.agent_id).then_some(timeout_ms / 2),
+        takes_observations: Some(true),
     };
     operator::Response {
         r#type: Some(response::Type::RenewLease as i32),

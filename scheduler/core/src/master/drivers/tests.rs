@@ -181,7 +181,11 @@ impl Fixture {
     }
 
     pub(super) fn renew(&mut self, launched: &DriverLaunch) -> response::RenewLease {
-        let call = call::RenewLease { name: Some("d".into()), generation: Some(launched.generation) };
+        let call = call::RenewLease {
+            name: Some("d".into()),
+            generation: Some(launched.generation),
+            ..Default::default()
+        };
         let response = self.harness.operate(OperatorCall::RenewLease(call), Some(&launched.token));
         response.renew_lease.unwrap()
     }

@@ -54,7 +54,7 @@ fn an_invalid_spec_is_rejected_with_the_field_name() {
 fn unknown_drivers_are_not_found() {
     let mut fixture = Fixture::new();
     assert_eq!(rejection_of(fixture.kill()).0, 404);
-    let call = call::RenewLease { name: Some("d".into()), generation: Some(1) };
+    let call = call::RenewLease { name: Some("d".into()), generation: Some(1), ..Default::default() };
     assert_eq!(rejection_of(fixture.harness.operator(OperatorCall::RenewLease(call), Some("t"))).0, 404);
     let call = call::StateCas {
         scope: Some("d".into()),

@@ -96,7 +96,7 @@ fn leader_changes_neither_cancel_nor_restart_the_wait() {
 fn a_leader_that_cannot_commit_grants_no_lease() {
     let (mut fixture, _, launched) = Fixture::running(exclusive_spec(LEASE_MS));
     fixture.harness.hold();
-    let renew = call::RenewLease { name: Some("d".into()), generation: Some(1) };
+    let renew = call::RenewLease { name: Some("d".into()), generation: Some(1), ..Default::default() };
     assert!(fixture.harness.operator(OperatorCall::RenewLease(renew), Some(&launched.token)).is_none());
 }
 
