@@ -55,6 +55,7 @@ pub fn main(build: BuildInfo) -> ExitCode {
     }
 
     build.install();
+    tepui_std_ext::clock::follow_leader();
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(settings::ParseError::Usage(error)) => {

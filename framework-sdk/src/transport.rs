@@ -12,6 +12,7 @@ use reqwest::header::{
     RETRY_AFTER,
 };
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
+use tepui_std_ext::clock::{RoundTrip, TIME_HEADER, uptime_ms};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use thiserror::Error;
 
@@ -327,7 +328,14 @@ impl Transport {
         // In a scheduler call, a driver's token also claims its framework, so only the caller may add it.
         let has_token = [DRIVER_TOKEN, REGISTER_TOKEN].iter().any(|name| request.headers.contains_key(*name));
         let builder = self.authenticate(builder, !has_token && !path.ends_with("/scheduler"));
-        builder.headers(request.headers.clone()).send().await.map_err(|error| self.classify(address, &error))
+
+        let sent_ms = uptime_ms();
+        let sent = builder.headers(request.headers.clone()).send().await;
+        let response = sent.map_err(|error| self.classify(address, &error))?;
+        if let Some(time) = response.headers().get(TIME_HEADER) {
+            RoundTrip::since(sent_ms).learn_time(time.as_bytes());
+        }
+        Ok(response)
     }
 
     pub(crate) fn has_credentials(&self) -> bool {

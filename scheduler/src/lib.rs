@@ -16,6 +16,7 @@ mod acls;
 mod artifacts;
 mod backup;
 mod checkpoints;
+mod clock;
 mod config;
 mod copy_check;
 mod dns;

@@ -565,6 +565,7 @@ fn assemble(
     tracker.spawn(verbosity.run(stop.clone()));
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });
+    tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(crate::clock::keep_time(app.clone()))));
     tracker.spawn(security::maintain(app.clone()));
     crate::copy_check::start(&app, &config, &store, &tracker);
 

@@ -13,6 +13,7 @@ use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{Call, Event, call};
 use tepui_proto::wire;
+use tepui_std_ext::clock::{RoundTrip, SKEW_HEADER, TIME_HEADER, host_skew_ms, uptime_ms};
 use tokio::sync::{mpsc, watch};
 
 use super::candidates::{MasterCandidates, address_of};
@@ -290,11 +291,18 @@ impl Session<'_> {
         if let Some(stream_id) = stream_id {
             request = request.header(STREAM_ID_HEADER, stream_id);
         }
+        if let Some(skew_ms) = host_skew_ms() {
+            request = request.header(SKEW_HEADER, skew_ms);
+        }
 
+        let sent_ms = uptime_ms();
         let sent = tokio::time::timeout(timeout, request.body(body).send()).await;
         let sent = sent.map_err(|_| LinkError::Timeout(timeout))?;
         let response =
             sent.inspect_err(|error| self.security.observe_error(error)).map_err(LinkError::Request)?;
+        if let Some(time) = response.headers().get(TIME_HEADER) {
+            RoundTrip::since(sent_ms).learn_time(time.as_bytes());
+        }
 
         // No task may start before the leader's policy is in effect. Later changes are applied in the background.
         if self.security.observe(address, &response) && stream_id.is_none() {

@@ -1,8 +1,7 @@
 //! Extensions of the standard library: atomic file writes, locks, the wall clock, the log queue, and the display of
 //! durations and counts.
 //!
-//! The package is internal and has no dependencies. It does I/O, so the cores of the master, the agent and the job
-//! framework must not use it.
+//! The package is internal. It does I/O, so the cores of the master, the agent and the job framework must not use it.
 
 pub mod clock;
 pub mod duration;

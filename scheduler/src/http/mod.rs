@@ -15,7 +15,7 @@ pub(crate) mod middleware;
 mod probe;
 mod proxy;
 pub(crate) mod response;
-mod route;
+pub(crate) mod route;
 pub(crate) mod router;
 
 #[cfg(test)]

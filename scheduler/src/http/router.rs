@@ -58,6 +58,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     masters::add_header(&app, route, &mut response);
+    crate::clock::add_headers(&app, route, &mut response);
     let mut response = gateway::convert_error(&app, route, response).await;
     match (allowed_origin, cors_origin) {
         (Some(page), _) => origin::allow_calls(&mut response, page),

@@ -34,6 +34,7 @@ pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
 
 use crate::backup::ScheduleStatus;
+use crate::clock::ClockSkews;
 use crate::monitor::Monitor;
 
 /// A task's new state, with the source and reason of the transition.
@@ -46,6 +47,7 @@ pub(crate) struct Stats {
     transitions: Mutex<BTreeMap<Transition, u64>>,
     pub(crate) frameworks: FrameworkStats,
     pub(crate) monitor: Monitor,
+    pub(crate) clocks: ClockSkews,
     pub(crate) backups: Mutex<ScheduleStatus>,
     pub(crate) principals: PrincipalStats,
     /// Time from an election until the master is serving, in milliseconds.
@@ -65,6 +67,7 @@ impl Stats {
             frameworks: FrameworkStats::new(per_framework),
             principals: PrincipalStats::default(),
             monitor: Monitor::default(),
+            clocks: ClockSkews::default(),
             backups: Mutex::default(),
             fetch: SampleWindow::default(),
             store: SampleWindow::default(),

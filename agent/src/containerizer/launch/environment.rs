@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use tepui_proto::{duration, v1};
+use tepui_std_ext::clock;
 use tepui_tls::resolver;
 
 use super::request::{ContainerOwner, LaunchRequest};
@@ -88,6 +89,13 @@ pub(crate) fn variables(
         && let Some(role) = allocation_role(&request.resources)
     {
         add("MESOS_ALLOCATION_ROLE", role.to_owned());
+    }
+
+    // The task needs the agreed time before its first call, to verify a master's certificate.
+    if clock::is_host_skewed()
+        && let Some(origin_ms) = clock::agreed_origin_ms()
+    {
+        add(clock::ORIGIN_VARIABLE, origin_ms.to_string());
     }
 
     variables.extend(ca_variable(settings));

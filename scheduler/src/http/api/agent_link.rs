@@ -18,8 +18,10 @@ use tepui_proto::tepui::agent_link::Call;
 use tepui_proto::tepui::agent_link::call::Type;
 use tepui_proto::wire;
 use tepui_scheduler_core::authorization::{Action, Authorizer, Object};
+use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{HostRecord, SecurityMode};
-use tepui_scheduler_core::validation;
+use tepui_scheduler_core::{Reply, validation};
+use tepui_std_ext::clock;
 use tepui_tls::ConnectionInfo;
 
 use crate::http::App;
@@ -100,7 +102,11 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
         }
         _ => {
             let stream_id = admission::header(&admitted.parts.headers, STREAM_ID_HEADER);
+            let skew = read_skew(&call, &admitted.parts.headers);
             let reply = app.handle.agent_call(call, stream_id).await;
+            if let (Ok(Reply::Accepted), Some((agent, skew_ms))) = (&reply, skew) {
+                app.stats.clocks.record_agent(agent, skew_ms);
+            }
             if let Ok(reply) = &reply {
                 for kind in kinds {
                     app.stats.count_agent_reply(kind, reply);
@@ -109,6 +115,11 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
             respond::from_reply(MediaType::Protobuf, reply)
         }
     }
+}
+
+fn read_skew(call: &Call, headers: &HeaderMap) -> Option<(AgentId, i64)> {
+    let skew_ms = clock::parse_ms(headers.get(clock::SKEW_HEADER)?.to_str().ok()?)?;
+    Some((AgentId::from(call.agent_id.as_ref()?), skew_ms))
 }
 
 /// Returns the host of the agent's certificate, or `None` for an agent that the cluster secret admits.

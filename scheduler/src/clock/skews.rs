@@ -1,0 +1,48 @@
+//! Table of clock skews: how many milliseconds each host's clock is ahead of the agreed time.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use tepui_scheduler_core::ids::AgentId;
+use tepui_std_ext::clock::MAX_SKEW_MS;
+use tepui_std_ext::sync::lock;
+
+use super::agreement::find_majority;
+
+/// Hosts of earlier releases have no entry, and only the leader has those of agents.
+#[derive(Default)]
+pub(crate) struct ClockSkews {
+    pub(super) masters: Mutex<BTreeMap<u64, i64>>,
+    pub(super) agents: Mutex<BTreeMap<AgentId, i64>>,
+    /// What to subtract from every skew, because most agents agree with each other and not with a single master.
+    pub(super) bias_ms: Mutex<i64>,
+}
+
+impl ClockSkews {
+    /// Returns the node IDs and skews of the masters whose clocks are wrong.
+    pub(crate) fn wrong_masters(&self) -> Vec<(u64, i64)> {
+        self.list_wrong(&self.masters)
+    }
+
+    /// Returns the IDs and skews of the agents whose clocks are wrong.
+    pub(crate) fn wrong_agents(&self) -> Vec<(AgentId, i64)> {
+        self.list_wrong(&self.agents)
+    }
+
+    pub(crate) fn record_agent(&self, agent: AgentId, skew_ms: i64) {
+        lock(&self.agents).insert(agent, skew_ms);
+    }
+
+    /// Returns the skew that a majority has, among the agents and `others` further hosts.
+    pub(super) fn find_common_agent_skew(&self, others: usize) -> Option<i64> {
+        let skews_ms: Vec<i64> = lock(&self.agents).values().copied().collect();
+        find_majority(&skews_ms, skews_ms.len() + others)
+    }
+
+    fn list_wrong<K: Clone>(&self, skews: &Mutex<BTreeMap<K, i64>>) -> Vec<(K, i64)> {
+        let bias_ms = *lock(&self.bias_ms);
+        let skews = lock(skews);
+        let wrong = skews.iter().filter(|(_, skew_ms)| skew_ms.abs_diff(bias_ms) > MAX_SKEW_MS);
+        wrong.map(|(host, skew_ms)| (host.clone(), skew_ms - bias_ms)).collect()
+    }
+}

@@ -1,0 +1,151 @@
+//! Clock survey: reads the other masters' clocks from `/health`, and keeps this process on the agreed time.
+//!
+//! Unlike the peer port, `/health` asks for no certificate. So a master that has dated its own wrongly can still learn
+//! the time from verified peers, and then issues a better one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::Response;
+use futures::future::join_all;
+use hyper::header::HeaderValue;
+use reqwest::Client;
+use tepui_std_ext::clock::{self, RoundTrip, TIME_HEADER};
+use tepui_std_ext::sync::lock;
+use tepui_tls::Mode;
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+
+use super::agreement::{AGREEMENT_MS, ClockAgreement, ClockSurvey, find_median};
+use crate::http::App;
+use crate::http::route::Route;
+
+/// Response header with the clock of the master's host, in Unix milliseconds.
+const HOST_TIME_HEADER: &str = "tepui-host-time";
+/// The interval grows from the first to the second, so that masters that start together agree before they elect.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(2);
+/// Also bounds the error of a reading.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(AGREEMENT_MS);
+/// A reading outlasts one failed request.
+const MAX_READING_AGE_MS: i64 = 7_000;
+
+/// The origins of one master's clocks.
+struct ClockReading {
+    host_ms: i64,
+    agreed_ms: Option<i64>,
+    at_uptime_ms: i64,
+}
+
+/// Adds this master's times to a response. Masters follow a step at different moments, so clients hear only the leader.
+pub(crate) fn add_headers(app: &App, route: Option<Route>, response: &mut Response) {
+    let headers = response.headers_mut();
+    match route {
+        Some(Route::Health) => {
+            headers.insert(HOST_TIME_HEADER, HeaderValue::from(clock::host_time().as_millis() as u64));
+        }
+        Some(Route::AgentLink | Route::Operator | Route::TepuiOperator | Route::View)
+            if app.role.borrow().is_leader() => {}
+        _ => return,
+    }
+
+    if let Some(time_ms) = clock::agreed_time_ms() {
+        headers.insert(TIME_HEADER, HeaderValue::from(time_ms));
+    }
+}
+
+/// Keeps the agreed time and the masters' skews current.
+pub(crate) async fn keep_time(app: Arc<App>) {
+    let tls = TlsPolicy::masters(app.security.tls());
+    let builder = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::PerRequest)
+        .redirect(reqwest::redirect::Policy::none())
+        .http2_prior_knowledge()
+        .http2_keep_alive_interval(2 * MAX_INTERVAL)
+        .http2_keep_alive_timeout(REQUEST_TIMEOUT)
+        .http2_keep_alive_while_idle(true);
+    let client = match builder.build() {
+        Ok(client) => client,
+        Err(error) => return tracing::error!(%error, "cannot compare clocks; this master uses its own"),
+    };
+
+    let mut agreement = ClockAgreement::default();
+    let mut readings: BTreeMap<u64, ClockReading> = BTreeMap::new();
+    let mut interval = MIN_INTERVAL;
+    let mut role = app.role.clone();
+    loop {
+        let members = app.replica.status().members;
+        let requests = members.iter().map(|(id, (peer, _))| read_clock(&app, &client, *id, &peer.api_addr));
+        let responses = join_all(requests.collect::<Vec<_>>()).await;
+
+        let oldest_ms = clock::uptime_ms() - MAX_READING_AGE_MS;
+        readings.extend(responses.into_iter().flatten());
+        readings.retain(|id, reading| members.contains_key(id) && reading.at_uptime_ms >= oldest_ms);
+        forget_absent_agents(&app);
+        apply_readings(&app, &mut agreement, &readings);
+
+        // An election shows that a majority can be reached.
+        tokio::select! {
+            () = tokio::time::sleep(interval) => interval = (interval * 2).min(MAX_INTERVAL),
+            Ok(()) = role.changed(), if clock::agreed_origin_ms().is_none() => {}
+        }
+    }
+}
+
+async fn read_clock(app: &App, client: &Client, node_id: u64, address: &str) -> Option<(u64, ClockReading)> {
+    let sent_ms = clock::uptime_ms();
+    let own_ms = clock::host_origin_ms();
+    if node_id == app.info.node_id {
+        return Some((node_id, ClockReading { host_ms: own_ms, agreed_ms: None, at_uptime_ms: sent_ms }));
+    }
+
+    let scheme = if app.security.tls().mode() == Mode::Off { "http" } else { "https" };
+    let request = client.get(format!("{scheme}://{address}/health")).timeout(REQUEST_TIMEOUT);
+    let response = request.send().await.ok()?;
+
+    let round_trip = RoundTrip::since(sent_ms);
+    let assumed_ms = clock::agreed_origin_ms().unwrap_or(own_ms);
+    let read_origin = |header: &str| {
+        let time_ms = clock::parse_ms(response.headers().get(header)?.to_str().ok()?)?;
+        Some(round_trip.fit_origin(assumed_ms, time_ms))
+    };
+    let host_ms = read_origin(HOST_TIME_HEADER)?;
+    Some((node_id, ClockReading { host_ms, agreed_ms: read_origin(TIME_HEADER), at_uptime_ms: sent_ms }))
+}
+
+fn forget_absent_agents(app: &App) {
+    let is_leader = app.role.borrow().is_leader();
+    let registry = &app.applied_state.latest().registry;
+    lock(&app.stats.clocks.agents).retain(|id, _| {
+        is_leader && registry.agents.get(id).is_some_and(|agent| agent.unreachable_ms.is_none())
+    });
+}
+
+fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap<u64, ClockReading>) {
+    let skews = &app.stats.clocks;
+    let voters = app.replica.voters();
+    let find_agent_skew =
+        |others| if voters.len() == 1 { skews.find_common_agent_skew(others) } else { None };
+    let survey = ClockSurvey {
+        voters: voters.len(),
+        origins_ms: voters.keys().filter_map(|id| Some(readings.get(id)?.host_ms)).collect(),
+        kept_origins_ms: readings.values().filter_map(|reading| reading.agreed_ms).collect(),
+        agents_confirm: find_agent_skew(0).is_some_and(|skew_ms| skew_ms.unsigned_abs() <= AGREEMENT_MS),
+    };
+
+    let agreed_ms = agreement.update(&survey, clock::uptime_ms());
+    if let Some(origin_ms) = agreed_ms {
+        let step_ms = origin_ms - clock::agreed_origin_ms().unwrap_or_else(clock::host_origin_ms);
+        if step_ms.unsigned_abs() > AGREEMENT_MS {
+            tracing::info!(step_ms, "changing to the time that most masters' clocks show");
+            // Their skews were measured against the former time.
+            lock(&skews.agents).clear();
+        }
+        clock::set_agreed_origin(origin_ms);
+    }
+
+    let reference_ms = agreed_ms.or(find_median(&survey.origins_ms)).unwrap_or_else(clock::host_origin_ms);
+    let bias_ms = find_agent_skew(1).unwrap_or(0);
+    *lock(&skews.masters) =
+        readings.iter().map(|(id, reading)| (*id, reading.host_ms - reference_ms)).collect();
+    *lock(&skews.bias_ms) = bias_ms;
+}
