@@ -10,6 +10,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::Method;
 use tepui_http::join::{Grant, JOIN_PATH, JoinRequest, POLICY_PATH, Policy, RENEW_PATH};
+use tepui_std_ext::clock::agreed_time_ms;
 use tepui_tls::{JoinToken, Mode, PrivateKey, Tls};
 
 use super::client::send;
@@ -78,7 +79,13 @@ impl Security {
     }
 
     fn is_renewal_due(&self) -> bool {
-        self.time_to_renewal().is_zero() || self.is_rejected.load(Ordering::Relaxed)
+        self.time_to_renewal().is_zero() || self.is_rejected.load(Ordering::Relaxed) || self.is_postdated()
+    }
+
+    /// Returns whether the masters have issued the certificate at a time that they have since taken back.
+    fn is_postdated(&self) -> bool {
+        let Some((certificate, now_ms)) = self.tls.certificate().zip(agreed_time_ms()) else { return false };
+        certificate.not_before.cast_signed() > now_ms / 1000
     }
 
     async fn synchronize(

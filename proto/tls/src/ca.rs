@@ -152,6 +152,8 @@ fn base_params(name: &str, now: u64, lifetime: Duration) -> CertificateParams {
 
 fn ca_params(key: &PrivateKey, now: u64, lifetime: Duration) -> CertificateParams {
     let mut params = base_params(&ca_name(&key.public_key().pin()), now, lifetime);
+    // Unlike a host, a CA is not renewed after the correction of a fast clock.
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

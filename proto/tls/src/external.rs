@@ -14,7 +14,9 @@ use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::time_provider::TimeProvider;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tepui_std_ext::clock::unix_time;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
@@ -110,7 +112,10 @@ impl TrustRoots {
             .expect("the provider supports the default TLS versions");
         let algorithms = builder.crypto_provider().signature_verification_algorithms;
         let verifier = ServerVerifier { roots: self, verification, algorithms };
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
+        let mut config =
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+        config.time_provider = Arc::new(AgreedTime);
+        config
     }
 
     /// Runs a fully verified handshake with `host` within [`HANDSHAKE_TIMEOUT`].
@@ -140,6 +145,15 @@ struct ServerVerifier {
     roots: TrustRoots,
     verification: Verification,
     algorithms: WebPkiSupportedAlgorithms,
+}
+
+#[derive(Debug)]
+struct AgreedTime;
+
+impl TimeProvider for AgreedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(unix_time()))
+    }
 }
 
 impl ServerCertVerifier for ServerVerifier {

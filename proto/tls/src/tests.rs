@@ -80,6 +80,20 @@ async fn a_pinned_client_sends_nothing_except_to_a_master_of_that_ca() {
 }
 
 #[tokio::test]
+async fn a_fast_clock_at_an_issue_or_a_rotation_locks_no_host_out() {
+    let next_year = unix_now() + 365 * 86_400;
+    let old = new_ca();
+    let new = old.generate_successor(next_year, CA_LIFETIME).unwrap();
+    let client = host(&old, Agent);
+    let server = host(&old, Master);
+
+    for (key, chain) in [issue(&old, Master, next_year), issue(&new, Master, unix_now())] {
+        server.set_certificate(&key, &chain).unwrap();
+        assert!(connect(&client, Expect::Master, &server).await.is_ok());
+    }
+}
+
+#[tokio::test]
 async fn expired_and_foreign_hosts_connect_anonymously_until_they_renew() {
     let ca = new_ca();
     let (server, client) = (host(&ca, Master), host(&ca, Agent));

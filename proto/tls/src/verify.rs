@@ -1,9 +1,11 @@
 //! Verification of a host's certificate chain, against trusted CAs or the pin of one.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use tepui_std_ext::clock::{host_time, unix_time};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::ca::MAX_CHAIN_LENGTH;
@@ -32,7 +34,7 @@ pub(crate) enum CertificateRejection {
     WrongPin,
     #[error("the certificate is not from this cluster's CA; check the address and the CA certificate")]
     UnknownCa,
-    #[error("the certificate has expired or is not valid yet; check the clocks of both hosts")]
+    #[error("the certificate has expired; check the clocks of both hosts")]
     Expired,
     #[error("the server is {0}, which is not the expected host; check the address")]
     WrongHost(Identity),
@@ -81,10 +83,12 @@ impl TrustStore {
     ) -> Result<Host, CertificateRejection> {
         let info = CertificateInfo::from_der(leaf).map_err(|_| CertificateRejection::Malformed)?;
         let leaf = EndEntityCert::try_from(leaf).map_err(|_| CertificateRejection::Malformed)?;
-        let now = UnixTime::now();
-        if !(info.not_before..=info.not_after).contains(&now.as_secs()) {
+        // A certificate that exists has been issued, so a start in the future shows only that a clock is wrong.
+        let now_s = read_expiry_clock().max(info.not_before);
+        if now_s > info.not_after {
             return Err(CertificateRejection::Expired);
         }
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
 
         let algorithms = [webpki::ring::ECDSA_P256_SHA256, webpki::ring::ED25519];
         let chain = &chain[..chain.len().min(MAX_CHAIN_LENGTH)];
@@ -101,4 +105,10 @@ impl TrustStore {
             issuer: digest(&path.issuer_spki()),
         })
     }
+}
+
+/// Returns the time by which certificates expire. A process whose agreed time is outdated must still reach the masters
+/// to learn a better one, so the host's clock has to confirm an expiry.
+pub(crate) fn read_expiry_clock() -> u64 {
+    unix_time().min(host_time()).as_secs()
 }

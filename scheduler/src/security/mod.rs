@@ -134,6 +134,8 @@ struct ActiveState {
     policy: Policy,
     /// When this master renews its certificate, in Unix seconds.
     renew_at_s: u64,
+    /// The start of that certificate. Before it, the master also renews, because its clock was fast.
+    valid_from_s: u64,
 }
 
 /// The security state of a running master.
@@ -242,7 +244,7 @@ impl Security {
 
     fn is_stale(&self, registry: &Registry) -> bool {
         let active = self.active.load();
-        self.can_adopt(registry) || unix_now() >= active.renew_at_s
+        self.can_adopt(registry) || !(active.valid_from_s..active.renew_at_s).contains(&unix_now())
     }
 
     fn can_adopt(&self, registry: &Registry) -> bool {
@@ -304,8 +306,16 @@ impl Security {
         };
 
         let renew_at_s = self.tls.certificate().map_or(u64::MAX, |certificate| certificate.renew_at());
+        let valid_from_s = self.tls.certificate().map_or(0, |certificate| certificate.not_before);
         self.tls.set_mode(cached.mode);
-        self.active.store(Arc::new(ActiveState { cached, signer, previous_key, policy, renew_at_s }));
+        self.active.store(Arc::new(ActiveState {
+            cached,
+            signer,
+            previous_key,
+            policy,
+            renew_at_s,
+            valid_from_s,
+        }));
         Ok(())
     }
 
