@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_testkit::hosts::clock;
 
 use super::namespaces::run_command;
 
@@ -96,18 +96,7 @@ impl Clocks {
     /// # Errors
     /// When there is no C compiler.
     pub(super) fn build(dir: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(dir)?;
-        let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
-        fs::write(&source, include_str!("clock.c"))?;
-        let built = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O1", "-o"])
-            .args([&library, &source])
-            .arg("-ldl")
-            .output()
-            .context("start cc")?;
-        let stderr = String::from_utf8_lossy(&built.stderr);
-        anyhow::ensure!(built.status.success(), "cc: {stderr}");
-        Ok(Clocks { library, dir: dir.to_path_buf() })
+        Ok(Clocks { library: clock::build_library(dir)?, dir: dir.to_path_buf() })
     }
 
     /// Returns the environment variables for a host's processes.
@@ -118,7 +107,7 @@ impl Clocks {
         self.set(host, Duration::ZERO, true)?;
         Ok(vec![
             ("LD_PRELOAD".to_owned(), self.library.display().to_string()),
-            ("LOCAL_CHAOS_CLOCK".to_owned(), self.file(host).display().to_string()),
+            (clock::OFFSET_VARIABLE.to_owned(), self.file(host).display().to_string()),
         ])
     }
 
@@ -129,10 +118,7 @@ impl Clocks {
     pub(super) fn set(&self, host: usize, by: Duration, ahead: bool) -> anyhow::Result<()> {
         let seconds = i64::try_from(by.as_secs())?;
         let seconds = if ahead { seconds } else { -seconds };
-        // Write in place, because the processes have the file memory-mapped.
-        let mut file =
-            fs::OpenOptions::new().create(true).truncate(false).write(true).open(self.file(host))?;
-        Ok(file.write_all(&seconds.to_ne_bytes())?)
+        clock::write_offset(&self.file(host), seconds)
     }
 
     fn file(&self, host: usize) -> PathBuf {
@@ -215,6 +201,8 @@ pub(super) fn set_file_limit(pid: i32, count: u64) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]

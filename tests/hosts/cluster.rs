@@ -47,12 +47,18 @@ pub struct Deployment {
     pub needs_shared_directory: bool,
     /// Whether the hosts have drives, with ext4 and XFS in turn.
     pub has_drives: bool,
+    /// Whether the hosts have wall clocks that can be set.
+    pub has_clocks: bool,
 }
 
 impl Deployment {
     fn boot_host(&self, site: &Arc<Site>, number: u8) -> anyhow::Result<Host> {
         let file_system = if number.is_multiple_of(2) { FileSystem::Xfs } else { FileSystem::Ext4 };
-        Host::boot_with(site, number, self.has_drives.then_some(file_system))
+        let host = Host::boot_with(site, number, self.has_drives.then_some(file_system))?;
+        if self.has_clocks {
+            host.install_clock()?;
+        }
+        Ok(host)
     }
 }
 
@@ -218,9 +224,11 @@ impl HostCluster {
         Ok(())
     }
 
-    /// Returns the index of the host with this `IP:PORT`.
+    /// Returns the index of the host with this `HOST:PORT`.
     pub fn find_host(&self, address: &str) -> anyhow::Result<usize> {
-        let index = self.hosts.iter().position(|host| address.starts_with(&format!("{}:", host.ip())));
+        let name = address.split(':').next().unwrap_or_default();
+        let index =
+            self.hosts.iter().position(|host| name == host.address() || name == host.ip().to_string());
         index.with_context(|| format!("no host has the address {address}"))
     }
 
@@ -312,7 +320,7 @@ impl HostCluster {
     }
 
     async fn start_secure_masters(&mut self) -> anyhow::Result<()> {
-        self.bootstrap(format!("--ip {} --node-id 1 --secure", self.hosts[0].ip()))?;
+        self.bootstrap(format!("{} --node-id 1 --secure", master_address_flags(&self.hosts[0])))?;
 
         let admin_file = self.hosts[0].path(ADMIN_FILE);
         let config = wait_for("the client file", async || Ok(ClientConfig::from_file(&admin_file)?)).await?;
@@ -361,7 +369,7 @@ impl HostCluster {
         self.start_with(
             index,
             Server::Master,
-            format!("--ip {} --join {member} {credential}", self.hosts[index].ip()),
+            format!("{} --join {member} {credential}", master_address_flags(&self.hosts[index])),
         )
     }
 
@@ -401,5 +409,14 @@ impl HostCluster {
 }
 
 fn api_address(host: &Host) -> String {
-    format!("{}:5050", host.ip())
+    format!("{}:5050", host.address())
+}
+
+fn master_address_flags(host: &Host) -> String {
+    let address = host.address();
+    if address == host.ip().to_string() {
+        format!("--ip {address}")
+    } else {
+        format!("--ip 0.0.0.0 --hostname {address}")
+    }
 }

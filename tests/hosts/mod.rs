@@ -20,5 +20,5 @@ mod vault;
 pub use cluster::{Deployment, HostCluster, Security, StreamProgress};
 pub use files::{copy, link_or_copy};
 pub use pipeline::Pipeline;
-pub use runner::{EXECUTABLE_VARIABLE, run_in_site, select_executable, wait_for};
+pub use runner::{EXECUTABLE_VARIABLE, run_in_named_site, run_in_site, select_executable, wait_for};
 pub use server::{Server, install_executable};

@@ -19,6 +19,8 @@ pub enum Prerequisite<'a> {
     SeparateHosts,
     /// Separate hosts with file systems of their own.
     Drives,
+    /// Drives, packet filters and wrong clocks.
+    BrokenHosts,
     Postgres,
     /// Spark and Flink, in `TEPUI_ENGINES_DIR`.
     Engines,
@@ -59,6 +61,7 @@ impl Prerequisite<'_> {
             }
             Self::SeparateHosts => hosts::is_supported(),
             Self::Drives => hosts::is_supported() && hosts::supports_drives(),
+            Self::BrokenHosts => Self::Drives.is_met() && hosts::supports_impairments(),
             Self::Postgres => find_postgres_dir().is_some(),
             Self::Engines => env::var_os("TEPUI_ENGINES_DIR").is_some(),
             Self::Probed { is_met, .. } => is_met,
@@ -77,6 +80,7 @@ impl Prerequisite<'_> {
             }
             Self::SeparateHosts => "root, namespaces, util-linux and iproute2 (.ci/hosts)".to_owned(),
             Self::Drives => "separate hosts, loop devices, ext4, XFS and Perl (.ci/hosts)".to_owned(),
+            Self::BrokenHosts => "drives, nftables, cc, curl and python3 (.ci/hosts)".to_owned(),
             Self::Postgres => "PostgreSQL (.ci/postgres)".to_owned(),
             Self::Engines => "Spark and Flink in TEPUI_ENGINES_DIR (.ci/engines)".to_owned(),
         }

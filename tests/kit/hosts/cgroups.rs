@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const ROOT: &str = "/sys/fs/cgroup";
-const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+const CONTROLLERS: [&str; 4] = ["blkio", "cpu", "memory", "pids"];
 
-/// Returns the cgroups of this process in the hierarchies that an agent uses.
+/// Returns the cgroups of this process in the hierarchies that an agent or a fault uses.
 pub(super) fn find_own() -> Vec<PathBuf> {
     let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     memberships.lines().filter_map(locate).filter(|dir| dir.join("cgroup.procs").exists()).collect()

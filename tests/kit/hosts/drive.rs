@@ -52,6 +52,8 @@ pub struct Drive {
 struct Mount {
     root: File,
     namespace: Namespaces,
+    /// The loop device, as `MAJOR:MINOR`.
+    device: String,
     /// The file in sysfs that names the loop device's image.
     backing_file: PathBuf,
     condition: Condition,
@@ -92,6 +94,15 @@ impl Drive {
         // A failed XFS cannot be opened, so nothing could thaw it later.
         self.resume()?;
         self.change(Condition::Working, FS_IOC_SHUTDOWN, Condition::Failed)
+    }
+
+    /// Reports an error to ext4, which then refuses writes until the next power cut. XFS has no such state.
+    pub fn turn_read_only(&mut self) -> anyhow::Result<()> {
+        anyhow::ensure!(self.file_system == FileSystem::Ext4, "only ext4 turns read-only");
+
+        let device = fs::read_link(format!("/sys/dev/block/{}", self.device()?))?;
+        let name = device.file_name().context("the loop device's name")?;
+        Ok(fs::write(Path::new("/sys/fs/ext4").join(name).join("trigger_fs_error"), "a test")?)
     }
 
     /// Syncs, and then blocks every write until [`Self::resume`] or a power cut.
@@ -163,7 +174,7 @@ impl Drive {
 
         // A long commit interval keeps unsynced writes at risk for as long as possible.
         let options = match self.file_system {
-            FileSystem::Ext4 => "loop,noinit_itable,commit=300",
+            FileSystem::Ext4 => "loop,noinit_itable,commit=300,errors=remount-ro",
             FileSystem::Xfs => "loop,nouuid",
         };
         let arguments = [self.image.as_os_str(), OsStr::new(options), self.mount_point.as_os_str()];
@@ -174,7 +185,7 @@ impl Drive {
         let backing_file = PathBuf::from(format!("/sys/dev/block/{device}/loop/backing_file"));
         anyhow::ensure!(self.is_named_in(&backing_file), "device {device} is not {}", self.image.display());
 
-        self.mount = Some(Mount { root, namespace, backing_file, condition: Condition::Working });
+        self.mount = Some(Mount { root, namespace, device, backing_file, condition: Condition::Working });
         Ok(())
     }
 
@@ -184,7 +195,12 @@ impl Drive {
         self.attach()
     }
 
-    pub(super) fn file_system(&self) -> FileSystem {
+    /// Returns the checked loop device, which the open descriptor keeps from being reused.
+    pub(super) fn device(&mut self) -> anyhow::Result<String> {
+        Ok(self.mounted()?.device.clone())
+    }
+
+    pub fn file_system(&self) -> FileSystem {
         self.file_system
     }
 

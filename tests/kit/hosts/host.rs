@@ -3,6 +3,8 @@
 //! `/var/lib`, `/srv` and `/tmp` are its disk, `/run` and `/dev/shm` are lost with its power, and the machine's root
 //! file system is read-only. Neighbor tables are static, so not even a failed ARP request reveals that a peer is off.
 
+mod impairments;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -11,6 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use anyhow::Context;
 
@@ -32,6 +35,7 @@ pub struct Host {
     site: Arc<Site>,
     number: u8,
     boots: u32,
+    has_filters: AtomicBool,
     /// Shell commands that run after every boot, by name.
     services: BTreeMap<String, String>,
     system: Option<RunningSystem>,
@@ -58,6 +62,7 @@ impl Host {
             site: Arc::clone(site),
             number,
             boots: 0,
+            has_filters: AtomicBool::new(false),
             services: BTreeMap::new(),
             system: None,
         };
@@ -72,6 +77,14 @@ impl Host {
 
     pub fn ip(&self) -> Ipv4Addr {
         ip_of(self.number)
+    }
+
+    /// Returns the host's name in the site's name server, or without one its IP address.
+    pub fn address(&self) -> String {
+        match self.site.name_server.get() {
+            Some(_server) => format!("{}.test", self.name()),
+            None => self.ip().to_string(),
+        }
     }
 
     pub fn is_on(&self) -> bool {
@@ -164,8 +177,10 @@ impl Host {
         self.system()?.namespaces.configure_network(&set_neighbor("eth0", peer.number, UNUSED_MAC))
     }
 
-    /// Undoes [`Self::unplug`] and [`Self::drop_packets_to`].
+    /// Undoes [`Self::unplug`], [`Self::drop_packets_to`] and all packet filters.
     pub fn heal(&self) -> anyhow::Result<()> {
+        self.remove_filters()?;
+
         let neighbors: String =
             (1..=MAX_HOSTS).map(|peer| set_neighbor("eth0", peer, &mac_of(peer))).collect();
         self.system()?.namespaces.configure_network(&neighbors)?;
@@ -234,7 +249,10 @@ impl Host {
     fn stop_output(&mut self) -> anyhow::Result<()> {
         self.system()?;
         self.unplug()?;
-        self.attached_drive().map_or(Ok(()), Drive::fail)
+        let _never_throttled = self.throttle_drive(None);
+        let failed = self.attached_drive().map_or(Ok(()), Drive::fail);
+        let _never_paused = self.resume();
+        failed
     }
 
     fn system(&self) -> anyhow::Result<&RunningSystem> {
@@ -257,23 +275,26 @@ impl Host {
     /// Returns a command that runs its arguments on the host.
     fn enter(&self) -> anyhow::Result<Command> {
         let system = self.system()?;
+        anyhow::ensure!(!self.is_paused(), "{} is paused", self.name());
+
         let mut command = clean_command("sh");
         command.args(["-ec", JOIN_CGROUPS, "sh"]).args(&system.cgroups).arg("--");
         command.args(["nsenter", "--net", "--mount", "--uts", "--ipc", "--pid", "--wd", "--target"]);
-        command.arg(system.namespaces.pid.to_string());
+        command.arg(system.namespaces.pid.to_string()).args(self.clock_prefix());
         Ok(command)
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
+        let _never_throttled = self.throttle_drive(None);
         // The logs on the drive are evidence if the test has failed, and a hang syncs them.
         let _unsynced = self.attached_drive().map(Drive::hang);
         let _already_off = self.power_off();
     }
 }
 
-fn ip_of(number: u8) -> Ipv4Addr {
+pub(super) fn ip_of(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, number)
 }
 

@@ -13,6 +13,12 @@ mount -t tmpfs tmpfs /dev/shm
 echo "$name" >/proc/sys/kernel/hostname
 echo "127.0.0.1 localhost $name" >/run/hosts
 mount --bind /run/hosts /etc/hosts
+if [ -e "$site/resolv.conf" ]; then
+    # It may be a link into /run, which is empty now.
+    resolver=$(readlink --canonicalize-missing /etc/resolv.conf)
+    [[ $resolver != /run/* ]] || install -D /dev/null "$resolver"
+    mount --bind "$site/resolv.conf" "$resolver"
+fi
 cat /proc/sys/kernel/random/uuid >/run/boot_id
 mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 

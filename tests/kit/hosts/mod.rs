@@ -7,8 +7,10 @@
 //! A power cut reveals a missing fsync only on a host with a [`Drive`].
 
 mod cgroups;
+pub mod clock;
 mod drive;
 mod host;
+mod name_server;
 mod namespaces;
 mod site;
 
@@ -16,4 +18,4 @@ pub(crate) use drive::supports_drives;
 pub use drive::{Drive, DriveSnapshot, FileSystem};
 pub use host::Host;
 pub use site::Site;
-pub(crate) use site::is_supported;
+pub(crate) use site::{is_supported, supports_impairments};

@@ -55,15 +55,25 @@ impl Namespaces {
 
     /// Runs `ip` commands, one per line, in the network namespace.
     pub(super) fn configure_network(&self, commands: &str) -> anyhow::Result<()> {
+        self.run_in_network(&["ip", "-batch", "-"], commands)
+    }
+
+    /// Runs `nft` commands, one per line, in the network namespace.
+    pub(super) fn configure_filters(&self, commands: &str) -> anyhow::Result<()> {
+        self.run_in_network(&["nft", "--file", "-"], commands)
+    }
+
+    fn run_in_network(&self, program: &[&str], commands: &str) -> anyhow::Result<()> {
         let mut command = clean_command("nsenter");
-        command.arg(format!("--net={}", self.network().display())).args(["ip", "-batch", "-"]);
+        command.arg(format!("--net={}", self.network().display())).args(program);
         let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         writeln!(child.stdin.take().unwrap(), "{commands}")?;
 
         let output = child.wait_with_output()?;
         anyhow::ensure!(
             output.status.success(),
-            "ip {commands}: {}",
+            "{} {commands}: {}",
+            program[0],
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(())

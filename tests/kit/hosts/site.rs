@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use super::cgroups;
+use super::name_server::{self, NameServer};
 use super::namespaces::{Namespaces, clean_command};
 
 /// Returns whether hosts can run here.
@@ -14,11 +16,19 @@ pub(crate) fn is_supported() -> bool {
     probe.is_ok_and(|output| output.status.success())
 }
 
+/// Returns whether hosts can have packet filters and wrong clocks here.
+pub(crate) fn supports_impairments() -> bool {
+    let script = "hash cc curl python3; nft add table bridge probe";
+    let probe = clean_command("unshare").args(["--net", "bash", "-ec", script]).output();
+    probe.is_ok_and(|output| output.status.success())
+}
+
 /// A network 192.0.2.0/24 for hosts.
 pub struct Site {
     dir: PathBuf,
     pub(super) switch: Namespaces,
     pub(super) executable: PathBuf,
+    pub(super) name_server: OnceLock<NameServer>,
     parent_cgroups: Vec<PathBuf>,
 }
 
@@ -34,7 +44,7 @@ impl Site {
         arguments.extend(parent_cgroups.iter().map(|cgroup| cgroup.as_os_str()));
         let switch = Namespaces::create(None, &["--net"], include_str!("site.sh"), &arguments)?;
 
-        Ok(Self { dir: dir.keep(), switch, executable, parent_cgroups })
+        Ok(Self { dir: dir.keep(), switch, executable, name_server: OnceLock::new(), parent_cgroups })
     }
 
     /// Returns the directory with the disks, `logs/`, and `shared/`, which every host mounts at `/run/shared`.
@@ -45,6 +55,20 @@ impl Site {
     /// Returns the switch's network namespace. A thread that enters it reaches all hosts, from 192.0.2.254.
     pub fn network(&self) -> PathBuf {
         self.switch.network()
+    }
+
+    /// Makes the switch the only resolver of the hosts that boot from now on, and returns their `resolv.conf`.
+    pub fn write_resolver_file(&self) -> anyhow::Result<PathBuf> {
+        let path = self.dir.join("resolv.conf");
+        fs::write(&path, format!("nameserver {}\n", name_server::IP))?;
+        Ok(path)
+    }
+
+    /// Serves the names `host-N.test` on the switch. The current runtime must be in [`Self::network`].
+    pub async fn start_name_server(&self) -> anyhow::Result<()> {
+        let server = NameServer::start().await?;
+        anyhow::ensure!(self.name_server.set(server).is_ok(), "the site already has a name server");
+        Ok(())
     }
 
     /// Keeps the directory after the site is dropped.

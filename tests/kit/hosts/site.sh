@@ -5,12 +5,15 @@ directory=$1
 shift
 
 remove_cgroups() {
-    local parent cgroup
+    local parent cgroup status=0
     for parent in "$@"; do
         for cgroup in "$parent/${directory##*/}"-*; do
-            [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete || return 1
+            # A paused host cannot shut down.
+            [ ! -e "$cgroup/cgroup.freeze" ] || echo 0 >"$cgroup/cgroup.freeze"
+            [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete || status=1
         done
     done
+    return $status
 }
 
 # If the test was killed, the hosts are still shutting down.
