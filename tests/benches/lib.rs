@@ -34,7 +34,7 @@ pub struct Settings {
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
-    /// Cases of `workloads`, `latency`, `idle` or `short-tasks`; by default all.
+    /// Cases of `workloads`, `latency`, `idle`, `broken-hosts` or `short-tasks`; by default all.
     pub only: Vec<String>,
     /// Rows of `workloads`; 4 million by default.
     pub rows: Option<std::num::NonZeroU64>,
@@ -57,7 +57,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 47] = [
+pub const BENCHMARKS: [(&str, &str); 48] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -83,6 +83,7 @@ pub const BENCHMARKS: [(&str, &str); 47] = [
     ("small-files", "small-files"),
     ("checkpoints", "checkpoints"),
     ("power-cuts", "power-cuts"),
+    ("broken-hosts", "broken-hosts"),
     ("engine-cuts", "engine-cuts"),
     ("restarts", "restarts"),
     ("state-restarts", "state-restarts"),
@@ -147,6 +148,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "small-files" => Box::pin(streaming::stream_scale::small_files(settings)).await?,
         "checkpoints" => Box::pin(streaming::stream_scale::checkpoints(settings)).await?,
         "power-cuts" => streaming::hosts::run(settings, streaming::hosts::power_cuts).await?,
+        "broken-hosts" => streaming::hosts::run(settings, streaming::hosts::broken_hosts).await?,
         "engine-cuts" => streaming::hosts::run(settings, streaming::engine_cuts::measure).await?,
         "restarts" => streaming::hosts::run(settings, streaming::hosts::restarts_beside_busy_loops).await?,
         "state-restarts" => {

@@ -12,6 +12,8 @@ use tepui_testkit::{EACH_ONCE, Prerequisite, find_program, require};
 use tepui_tests::chaos::isolation::{self, Stage};
 use tepui_tests::chaos::{self, Cycle, Direction, Fault, Report, Settings, Totals};
 use tepui_tests::figure::Figure;
+use tepui_tests::harness::MachineLock;
+use tepui_tests::hosts::matrix;
 use tepui_tests::{hosts, points};
 
 #[derive(Parser)]
@@ -76,6 +78,22 @@ struct Arguments {
         "interruptions", "fail_points", "stream", "json", "slow_timers",
     ])]
     hosts: Option<usize>,
+    /// Instead of the campaign, break a separate host in each way and leave it broken. --only takes parts of
+    /// FAULT/ROLE, separated by commas. Needs root and PostgreSQL.
+    #[arg(long, value_enum, conflicts_with_all = [
+        "cycles", "seed", "masters", "agents", "launches", "no_stream", "scripted", "keep", "form", "sum", "record",
+        "interruptions", "fail_points", "stream", "hosts", "json", "slow_timers",
+    ])]
+    matrix: Option<MatrixPart>,
+    /// How long each oracle of a cell waits [default: 120].
+    #[arg(long, value_name = "SECONDS", requires = "matrix")]
+    timeout: Option<u64>,
+    /// How long each fault stays at least [default: 12].
+    #[arg(long, value_name = "SECONDS", requires = "matrix")]
+    hold: Option<u64>,
+    /// Where to save the status and the logs of failed or slow cells [default: /tmp/tepui-matrix-PID].
+    #[arg(long, value_name = "DIR", requires = "matrix")]
+    logs: Option<PathBuf>,
     /// Interval between the kills of --stream.
     #[arg(long, value_name = "SECONDS", default_value_t = 20, requires = "stream")]
     every: u64,
@@ -97,6 +115,16 @@ enum Form {
     Reduced,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum MatrixPart {
+    /// Each fault with each role.
+    Full,
+    /// Each fault once, on a host with all roles.
+    Quick,
+    /// Disk pauses, a sink that is down, and overload for --minutes (10 by default).
+    FalseAlarms,
+}
+
 fn main() -> ExitCode {
     if tepui_tests::acts_as_tepui() {
         return tepui::main(tepui_tests::BUILD_INFO);
@@ -105,6 +133,7 @@ fn main() -> ExitCode {
     let done = match isolation::stage() {
         _any if arguments.fail_points.is_some() => run_fail_points(&arguments),
         _any if arguments.hosts.is_some() => run_on_hosts(&arguments),
+        _any if arguments.matrix.is_some() => run_matrix(&arguments),
         Stage::Outside => run_outside(&arguments),
         Stage::Init => isolation::run_init(),
         Stage::Campaign if arguments.stream.is_some() => run_endurance_test(&arguments),
@@ -208,6 +237,37 @@ fn run_on_hosts(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let only = arguments.only.as_deref().unwrap_or_default();
     hosts::campaign::run(&executable, faults, only, seed, &|line| print_text(arguments, line))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs a part of the matrix of broken hosts.
+fn run_matrix(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(require(Prerequisite::BrokenHosts), "the matrix did not run");
+    // In the cgroup for tests, all hosts together would weigh as much as one other thread.
+    tepui_testkit::keep_default_cpu_weight();
+    let _lock = MachineLock::shared()?;
+
+    let defaults = matrix::Settings::new(hosts::select_executable(std::env::current_exe()?));
+    let settings = matrix::Settings {
+        executable: defaults.executable,
+        timeout: arguments.timeout.map_or(defaults.timeout, Duration::from_secs),
+        hold: arguments.hold.map_or(defaults.hold, Duration::from_secs),
+        evidence_dir: arguments.logs.clone().unwrap_or(defaults.evidence_dir),
+    };
+    let only = arguments.only.as_deref().unwrap_or_default();
+    let report = |line: &str| print_text(arguments, line);
+
+    if arguments.matrix == Some(MatrixPart::FalseAlarms) {
+        let duration = Duration::try_from_secs_f64(arguments.minutes.unwrap_or(10.0) * 60.0)?;
+        matrix::false_alarms::run(&settings, only, duration, &report)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let patterns: Vec<String> = only.split_terminator(',').map(str::to_owned).collect();
+    let cells = matrix::select_cells(&patterns, arguments.matrix == Some(MatrixPart::Quick))?;
+    let outcomes = matrix::run(&settings, &cells, &report)?;
+    report(&matrix::format_table(&outcomes));
+    matrix::check_outcomes(&outcomes)?;
     Ok(ExitCode::SUCCESS)
 }
 

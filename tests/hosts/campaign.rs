@@ -125,7 +125,7 @@ async fn inject_and_repair(
 }
 
 /// Returns the time in UTC, as the logs have it.
-fn format_time_of_day() -> String {
+pub(super) fn format_time_of_day() -> String {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let seconds = now.as_secs();
     format!(

@@ -13,7 +13,7 @@ use super::wait_for;
 const UNPRIVILEGED: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
 
 pub(super) struct Database {
-    host: Host,
+    pub(super) host: Host,
     bin_dir: PathBuf,
 }
 
@@ -29,7 +29,8 @@ impl Database {
         host.run(&format!(
             "install -d -o 65534 data
              {UNPRIVILEGED} '{bin}/initdb' -D data --username=tepui --encoding=UTF8 --no-sync
-             echo 'host all all samenet trust' >> data/pg_hba.conf"
+             echo 'host all all samenet trust' >> data/pg_hba.conf
+             echo 'track_commit_timestamp = on' >> data/postgresql.conf"
         ))?;
         host.start("postgres", &format!("{UNPRIVILEGED} '{bin}/postgres' -D data -h {} -k /tmp", host.ip()))?;
 
@@ -39,7 +40,7 @@ impl Database {
     }
 
     pub(super) fn url(&self) -> String {
-        format!("postgres://tepui@{}/postgres", self.host.ip())
+        format!("postgres://tepui@{}/postgres", self.host.address())
     }
 
     /// Returns the rows of a query as CSV lines, with times in UTC.

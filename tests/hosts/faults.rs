@@ -1,14 +1,29 @@
-//! The faults of the host campaign. A new fault needs an injection, a repair and a place in [`FAULT_MIX`]; the
-//! [oracles](super::oracles) are the same for all.
+//! The faults of the host campaign. A new fault needs an injection, a repair and a place in [`FAULT_MIX`] or in the
+//! [matrix](super::matrix); the [oracles](super::oracles) are the same for all.
 
 use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use tepui_testkit::hosts::Host;
+use tepui_testkit::hosts::{FileSystem, Host};
 
-use super::{HostCluster, Pipeline};
+use super::{HostCluster, Pipeline, Server};
+
+const SLOW_WRITES_PER_SECOND: u32 = 5;
+const BLACK_HOLE_MTU: u16 = 1400;
+const LOSS_PERCENT: u8 = 20;
+/// The offered and the internal ports.
+const TASK_PORTS: &str = "31000-32767";
+/// About the cost of a dead first resolver.
+const NAME_DELAY: Duration = Duration::from_millis(4_500);
+const CLOCK_ERROR_SECONDS: i64 = 2 * 3600;
+/// Sees only the host's own processes. Some may have exited before they get the signal.
+const PAUSE_TASKS: &str = "
+    grep -lsz ^MESOS_EXECUTOR_ID= /proc/[0-9]*/environ | cut -d/ -f3 > /run/paused
+    test -s /run/paused
+    kill -STOP $(cat /run/paused) || true";
+const RESUME_TASKS: &str = "kill -CONT $(cat /run/paused) || true";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -32,6 +47,25 @@ pub(super) enum Fault {
     MissingDisk,
     /// The host boots with a flipped bit in its Raft guard, its agent's journal and each WAL.
     FlippedBits,
+    SlowDisk,
+    ReadOnlyDisk,
+    /// The host sends to the other two, but receives nothing from them.
+    OneWayPartition,
+    /// The host loses only the leader's host. If it leads, it loses the stream driver's, or else any other.
+    PartialPartition,
+    /// Large packets are lost.
+    BlackHole,
+    PacketLoss,
+    /// A firewall closes the ports of the servers and of the tasks.
+    ClosedPorts,
+    ClosedTaskPorts,
+    SlowNames,
+    ClockAhead,
+    ClockBehind,
+    PausedHost,
+    PausedMaster,
+    /// Drivers, receivers and services stop, while their agent runs.
+    PausedTasks,
 }
 
 /// The campaign repeats these, each time in a seeded order.
@@ -61,6 +95,16 @@ impl Fault {
             self,
             Self::Reboot | Self::OneWayLink | Self::Blackout | Self::OldSnapshot | Self::FlippedBits
         )
+    }
+
+    /// Returns whether retransmissions, cached names or restarts may leave nothing to report. The status must then
+    /// name the host only if work stops.
+    pub(super) fn may_be_absorbed(self) -> bool {
+        matches!(self, Self::PacketLoss | Self::SlowNames | Self::PausedTasks)
+    }
+
+    pub(super) fn is_possible_on(self, host: &mut Host) -> bool {
+        self != Self::ReadOnlyDisk || host.drive().is_ok_and(|drive| drive.file_system() == FileSystem::Ext4)
     }
 
     pub(super) async fn inject(
@@ -112,6 +156,22 @@ impl Fault {
                 hosts[victim].power_on()
             }
             Self::FlippedBits => flip_bits(&mut hosts[victim], random),
+            Self::SlowDisk => hosts[victim].throttle_drive(Some(SLOW_WRITES_PER_SECOND)),
+            Self::ReadOnlyDisk => hosts[victim].drive()?.turn_read_only(),
+            Self::OneWayPartition => {
+                peers.into_iter().try_for_each(|peer| hosts[peer].drop_packets_to(&hosts[victim]))
+            }
+            Self::PartialPartition => cut_one_link(pipeline, victim, peers[0]).await,
+            Self::BlackHole => hosts[victim].drop_packets_above(BLACK_HOLE_MTU),
+            Self::PacketLoss => hosts[victim].lose_packets(LOSS_PERCENT),
+            Self::ClosedPorts => hosts[victim].close_ports(&format!("5050, 5051, 5060, {TASK_PORTS}")),
+            Self::ClosedTaskPorts => hosts[victim].close_ports(TASK_PORTS),
+            Self::SlowNames => hosts[victim].delay_names(NAME_DELAY),
+            Self::ClockAhead => hosts[victim].set_clock(CLOCK_ERROR_SECONDS),
+            Self::ClockBehind => hosts[victim].set_clock(-CLOCK_ERROR_SECONDS),
+            Self::PausedHost => hosts[victim].pause(),
+            Self::PausedMaster => Server::Master.signal(&hosts[victim], "STOP"),
+            Self::PausedTasks => hosts[victim].run(PAUSE_TASKS).map(drop),
         }
     }
 
@@ -120,12 +180,21 @@ impl Fault {
         let host = &mut cluster.hosts[victim];
         match self {
             Self::PowerCut => host.power_on(),
-            Self::Unplugged | Self::Partition => cluster.hosts.iter().try_for_each(Host::heal),
+            Self::Unplugged | Self::Partition | Self::OneWayPartition | Self::PartialPartition => {
+                cluster.hosts.iter().try_for_each(Host::heal)
+            }
             Self::WipedDisk => cluster.replace_host(victim).await,
             Self::FullDisk => host.drive()?.free_space(),
             Self::HungDisk => host.drive()?.resume(),
             Self::MissingDisk => attach_drive(cluster, victim).await,
-            Self::FailedDisk => {
+            Self::BlackHole | Self::PacketLoss | Self::ClosedPorts | Self::ClosedTaskPorts => host.heal(),
+            Self::SlowDisk => host.throttle_drive(None),
+            Self::SlowNames => host.delay_names(Duration::ZERO),
+            Self::ClockAhead | Self::ClockBehind => host.set_clock(0),
+            Self::PausedHost => host.resume(),
+            Self::PausedMaster => Server::Master.signal(host, "CONT"),
+            Self::PausedTasks => host.run(RESUME_TASKS).map(drop),
+            Self::FailedDisk | Self::ReadOnlyDisk => {
                 host.power_off()?;
                 host.power_on()
             }
@@ -134,6 +203,15 @@ impl Fault {
             }
         }
     }
+}
+
+async fn cut_one_link(pipeline: &Pipeline, victim: usize, any_peer: usize) -> anyhow::Result<()> {
+    let preferred = [pipeline.cluster.find_leader().await?, pipeline.find_driver().await?];
+    let peer = preferred.into_iter().find(|&host| host != victim).unwrap_or(any_peer);
+
+    let hosts = &pipeline.cluster.hosts;
+    hosts[victim].drop_packets_to(&hosts[peer])?;
+    hosts[peer].drop_packets_to(&hosts[victim])
 }
 
 async fn roll_back(pipeline: &mut Pipeline, victim: usize) -> anyhow::Result<()> {

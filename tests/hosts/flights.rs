@@ -38,6 +38,11 @@ pub fn generate() -> impl Iterator<Item = Vec<String>> + Send + 'static {
     })
 }
 
+/// Like [`generate`], but every second request closes a window, so that a working stream keeps writing rows.
+pub(super) fn generate_short_days() -> impl Iterator<Item = Vec<String>> + Send + 'static {
+    generate().step_by(REQUESTS_PER_DAY as usize / 2)
+}
+
 /// What the pipeline must produce.
 pub(super) struct Recount {
     /// Lines of `day,carrier,flights,departed,delay_minutes`.

@@ -1,7 +1,8 @@
 //! Streams on separate hosts that lose power, links and disks: a secure cluster as the deployment page builds it, a
-//! pipeline from HTTP to PostgreSQL, a seeded fault campaign, recovery on a full cluster, and the programs of
-//! `examples/stack`.
+//! pipeline from HTTP to PostgreSQL, a seeded fault campaign and its matrix, recovery on a full cluster, and the
+//! programs of `examples/stack`.
 
+mod baseline;
 pub mod campaign;
 mod cluster;
 mod database;
@@ -9,6 +10,7 @@ mod faults;
 mod files;
 pub mod flights;
 pub mod full_cluster;
+pub mod matrix;
 pub mod oracles;
 mod pipeline;
 mod runner;
@@ -17,6 +19,7 @@ mod server;
 pub mod stack;
 mod vault;
 
+pub use baseline::Baseline;
 pub use cluster::{Deployment, HostCluster, Security, StreamProgress};
 pub use files::{copy, link_or_copy};
 pub use pipeline::Pipeline;

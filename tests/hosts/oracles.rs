@@ -11,8 +11,10 @@ use std::collections::BTreeSet;
 
 use anyhow::Context;
 use serde::Deserialize;
+use tepui_testkit::hosts::Host;
 
-use super::{HostCluster, Pipeline, wait_for};
+use super::runner::wait_for_command;
+use super::{HostCluster, Pipeline};
 
 /// A problem of `tepui status`.
 #[derive(Debug, Deserialize)]
@@ -34,34 +36,54 @@ pub async fn check_progress(pipeline: &Pipeline) -> anyhow::Result<()> {
 
 /// Waits until the status names a host, and returns all its problems.
 pub async fn wait_for_problems(cluster: &HostCluster, host: usize) -> anyhow::Result<Vec<Problem>> {
-    let ip = cluster.hosts[host].ip().to_string();
-    let check = async || {
-        let problems = read_problems(cluster)?;
-        anyhow::ensure!(problems.iter().any(|problem| problem.names(&ip)), "{problems:#?}");
-        Ok(problems)
-    };
-    wait_for(&format!("a problem of {ip}"), check).await.context("the truth oracle failed")
+    wait_for_command("a problem", async || check_named(cluster, host))
+        .await
+        .context("the truth oracle failed")
+}
+
+/// Fails unless the status names a host now.
+pub(super) fn check_named(cluster: &HostCluster, host: usize) -> anyhow::Result<Vec<Problem>> {
+    let host = &cluster.hosts[host];
+    let problems = read_problems(cluster)?;
+    anyhow::ensure!(
+        problems.iter().any(|problem| problem.names(host)),
+        "{} is not in {problems:?}",
+        host.name()
+    );
+    Ok(problems)
+}
+
+/// Runs each `tepui` command that the status recommends while the fault is in place.
+pub(super) async fn try_advice(cluster: &HostCluster) -> anyhow::Result<()> {
+    let mut followed = BTreeSet::new();
+    let check = async || run_new_commands(cluster, &mut followed).map(drop);
+    wait_for_command("the advice to work", check).await.context("the advice oracle failed")
 }
 
 /// Runs each `tepui` command that the status recommends once, until it reports no problem.
 pub async fn follow_advice(cluster: &HostCluster) -> anyhow::Result<()> {
     let mut followed = BTreeSet::new();
     let check = async || {
-        let problems = read_problems(cluster)?;
-        for problem in &problems {
-            if !followed.contains(&problem.command) {
-                problem.run_command(cluster)?;
-                followed.insert(problem.command.clone());
-            }
-        }
-        anyhow::ensure!(problems.is_empty(), "{problems:#?}");
+        let problems = run_new_commands(cluster, &mut followed)?;
+        anyhow::ensure!(problems.is_empty(), "{problems:?}");
         Ok(())
     };
-    wait_for("a status without problems", check).await.context("the advice oracle failed")
+    wait_for_command("a status without problems", check).await.context("the advice oracle failed")
+}
+
+fn run_new_commands(cluster: &HostCluster, followed: &mut BTreeSet<String>) -> anyhow::Result<Vec<Problem>> {
+    let problems = read_problems(cluster)?;
+    for problem in &problems {
+        if !followed.contains(&problem.command) {
+            problem.run_command(cluster)?;
+            followed.insert(problem.command.clone());
+        }
+    }
+    Ok(problems)
 }
 
 /// Panics, so that no caller retries, unless the exit code of `status --check` agrees with its report.
-fn read_problems(cluster: &HostCluster) -> anyhow::Result<Vec<Problem>> {
+pub(super) fn read_problems(cluster: &HostCluster) -> anyhow::Result<Vec<Problem>> {
     let output = cluster.cli("status --check --output json && echo passed || true")?;
     let report = output.strip_suffix("passed\n");
 
@@ -73,15 +95,22 @@ fn read_problems(cluster: &HostCluster) -> anyhow::Result<Vec<Problem>> {
 impl Problem {
     /// Runs the recommended command, unless it is a diagnostic tool of the operating system.
     pub fn run_command(&self, cluster: &HostCluster) -> anyhow::Result<()> {
-        if self.command.starts_with("tepui ") {
-            cluster.shell(&self.command).with_context(|| format!("follow the advice of {self:#?}"))?;
-        }
-        Ok(())
+        let script = match self.command.strip_prefix("tepui ") {
+            // It exits with 1 when it finds the fault.
+            Some(arguments) if arguments.starts_with("doctor") => format!("{} || [ $? = 1 ]", self.command),
+            // It would hide a problem that outlasts its repair.
+            Some(arguments) if arguments.starts_with("dismiss") => return Ok(()),
+            Some(_arguments) => self.command.clone(),
+            None => return Ok(()),
+        };
+        cluster.shell(&script).map(drop).with_context(|| format!("follow the advice of {self:?}"))
     }
 
-    fn names(&self, ip: &str) -> bool {
+    pub(super) fn names(&self, host: &Host) -> bool {
+        let names = [host.ip().to_string(), host.address()];
         let text = format!("{} {}", self.what, self.why);
-        let mut numbers = text.split(|character: char| !character.is_ascii_digit() && character != '.');
-        numbers.any(|number| number.trim_end_matches('.') == ip)
+        let mut words =
+            text.split(|character: char| !character.is_alphanumeric() && !".-".contains(character));
+        words.any(|word| names.iter().any(|name| name == word.trim_end_matches('.')))
     }
 }

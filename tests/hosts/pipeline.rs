@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use serde_json::Value;
-use tepui_testkit::hosts::Site;
+use tepui_testkit::hosts::{Host, Site};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +45,7 @@ const QUERY: &str =
 
 pub struct Pipeline {
     pub cluster: HostCluster,
-    job_name: &'static str,
+    pub(super) job_name: &'static str,
     database: Database,
     sender: Arc<Sender>,
     input: JoinSet<anyhow::Result<()>>,
@@ -96,6 +96,15 @@ impl Pipeline {
         &mut self,
         requests: impl Iterator<Item = Vec<String>> + Send + 'static,
     ) -> anyhow::Result<()> {
+        self.feed_every(REQUEST_INTERVAL, requests).await
+    }
+
+    /// Like [`Self::feed`], with another pause between requests.
+    pub(super) async fn feed_every(
+        &mut self,
+        interval: Duration,
+        requests: impl Iterator<Item = Vec<String>> + Send + 'static,
+    ) -> anyhow::Result<()> {
         self.wait_for_sender().await?;
         let sender = Arc::clone(&self.sender);
         let gate = Arc::clone(&self.input_gate);
@@ -107,7 +116,7 @@ impl Pipeline {
                 }
                 let _open = gate.lock().await;
                 sender.send(records).await.inspect_err(|error| eprintln!("the sender failed: {error:#}"))?;
-                tokio::time::sleep(REQUEST_INTERVAL).await;
+                tokio::time::sleep(interval).await;
             }
             Ok(())
         });
@@ -195,6 +204,39 @@ impl Pipeline {
         let expected = flights::recount(&self.sender.ledger().records)?.dead_letters;
         flights::compare(&expected, &found).context("compare the dead letters")?;
         Ok(found.len())
+    }
+
+    /// Compares the table with a recount up to its latest day, while the input continues.
+    pub(super) fn verify_closed_windows(&self) -> anyhow::Result<()> {
+        let found = self.database.query(QUERY)?;
+        let last_row = found.iter().max().context("the table is empty")?;
+
+        let records = self.sender.ledger().records.clone();
+        let mut expected = flights::recount(&records)?.rows;
+        expected.retain(|row| row <= last_row);
+        flights::compare(&expected, &found)
+    }
+
+    /// Returns how long after `since` the database committed rows, in ascending order.
+    pub(super) fn list_output_times(&self, since: SystemTime) -> anyhow::Result<Vec<Duration>> {
+        let start = since.duration_since(UNIX_EPOCH)?.as_secs_f64();
+        let lines = self.database.query(&format!(
+            "select distinct extract(epoch from pg_xact_commit_timestamp(xmin)) - {start} from departures
+             where pg_xact_commit_timestamp(xmin) > to_timestamp({start}) order by 1"
+        ))?;
+        lines.iter().map(|line| Ok(Duration::try_from_secs_f64(line.parse()?)?)).collect()
+    }
+
+    /// Returns the longest time without a new row between `since` and now.
+    pub(super) fn measure_output_gap(&self, since: SystemTime) -> anyhow::Result<Duration> {
+        let mut times = vec![Duration::ZERO, since.elapsed()?];
+        times.extend(self.list_output_times(since)?);
+        times.sort();
+        Ok(times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default())
+    }
+
+    pub(super) fn database_host(&self) -> &Host {
+        &self.database.host
     }
 
     async fn submit(&mut self) -> anyhow::Result<()> {

@@ -16,7 +16,7 @@ use crate::harness::WAIT_TIMEOUT;
 /// Names another `tepui` executable to run, such as a release build.
 pub const EXECUTABLE_VARIABLE: &str = "TEPUI_UNDER_TEST";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-pub(super) const COMMAND_INTERVAL: Duration = Duration::from_millis(500);
+const COMMAND_INTERVAL: Duration = Duration::from_millis(500);
 
 tokio::task_local! {
     static TIMEOUT: Duration;
@@ -93,16 +93,19 @@ pub(super) async fn with_timeout<T>(timeout: Duration, future: impl Future<Outpu
 ///
 /// # Errors
 /// Its last error, by default after [`WAIT_TIMEOUT`].
-pub async fn wait_for<T>(what: &str, check: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    poll(POLL_INTERVAL, what, check).await
+pub fn wait_for<T>(
+    what: &str,
+    check: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> impl Future<Output = anyhow::Result<T>> {
+    poll(POLL_INTERVAL, what, check)
 }
 
 /// Like [`wait_for`], for a check that starts a process, and so takes CPU time from the cluster.
-pub(super) async fn wait_for_command<T>(
+pub(super) fn wait_for_command<T>(
     what: &str,
     check: impl AsyncFnMut() -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    poll(COMMAND_INTERVAL, what, check).await
+) -> impl Future<Output = anyhow::Result<T>> {
+    poll(COMMAND_INTERVAL, what, check)
 }
 
 async fn poll<T>(

@@ -39,14 +39,22 @@ impl Server {
     /// Sends SIGTERM to the process in `endpoint.json`, and waits until it has exited.
     pub fn stop(self, host: &Host) -> anyhow::Result<()> {
         let name = self.name();
-        let endpoint = fs::read(host.path(&format!("/var/lib/tepui/{name}/endpoint.json")))?;
-        let endpoint: serde_json::Value = serde_json::from_slice(&endpoint)?;
-        let pid = endpoint["pid"].as_u64().with_context(|| format!("no process ID in {endpoint}"))?;
+        let pid = self.read_pid(host)?;
 
         host.run(&format!(
             "touch /run/{name}.stopping; kill {pid}; while kill -0 {pid} 2>/dev/null; do sleep 0.05; done"
         ))?;
         Ok(())
+    }
+
+    pub(super) fn signal(self, host: &Host, signal: &str) -> anyhow::Result<()> {
+        host.run(&format!("kill -{signal} {}", self.read_pid(host)?)).map(drop)
+    }
+
+    fn read_pid(self, host: &Host) -> anyhow::Result<u64> {
+        let endpoint = fs::read(host.path(&format!("/var/lib/tepui/{}/endpoint.json", self.name())))?;
+        let endpoint: serde_json::Value = serde_json::from_slice(&endpoint)?;
+        endpoint["pid"].as_u64().with_context(|| format!("no process ID in {endpoint}"))
     }
 }
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use tepui_testkit::hosts::Host;
+use tepui_testkit::hosts::{FileSystem, Host};
 use tepui_testkit::{Prerequisite, child_process, require};
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually};
 use tepui_tests::hosts::{
-    HostCluster, Pipeline, flights, full_cluster, run_in_site, select_executable, wait_for,
+    HostCluster, Pipeline, flights, full_cluster, run_in_named_site, run_in_site, select_executable, wait_for,
 };
 
 use crate::TEPUI;
@@ -203,6 +203,45 @@ async fn a_killed_campaign_leaves_no_files_or_cgroups() -> anyhow::Result<()> {
     let cgroups = Command::new("find").args(["/sys/fs/cgroup", "-name", &pattern]).output()?.stdout;
     assert_eq!(String::from_utf8(cgroups)?, "");
     Ok(())
+}
+
+#[test]
+fn each_fault_of_a_live_host_has_its_effect() -> anyhow::Result<()> {
+    if !require(Prerequisite::BrokenHosts) {
+        return Ok(());
+    }
+    run_in_named_site(Path::new(TEPUI), async |site| {
+        let mut host = Host::boot_with(&site, 1, Some(FileSystem::Ext4))?;
+        let peer = Host::boot(&site, 2)?;
+        host.start("web", "echo > small; head -c 4000 /dev/zero > large; python3 -m http.server 80")?;
+        let fetch = |page: &str| peer.run(&format!("curl -fsS host-1.test/{page}"));
+        let hangs =
+            |page: &str| peer.run(&format!("timeout 0.3 curl host-1.test/{page} && false || [ $? = 124 ]"));
+        wait_for("the server", async || fetch("large")).await?;
+
+        host.drop_packets_above(1400)?;
+        hangs("large")?;
+        fetch("small")?;
+        host.close_ports("80")?;
+        hangs("small")?;
+        host.heal()?;
+
+        peer.delay_names(Duration::from_secs(60))?;
+        hangs("small")?;
+        peer.delay_names(Duration::ZERO)?;
+        fetch("large")?;
+
+        host.install_clock()?;
+        host.set_clock(-400 * 86_400)?;
+        assert!(host.run("date +%Y")? < peer.run("date +%Y")?);
+
+        host.drive()?.turn_read_only()?;
+        assert!(host.run("touch /var/lib/file").unwrap_err().to_string().contains("Read-only"));
+
+        host.pause()?;
+        hangs("small")?;
+        host.power_off()
+    })
 }
 
 #[test]

@@ -1,15 +1,13 @@
-//! Stream benchmarks on three separate hosts with default timers: recovery from a power cut, needless restarts, and the
-//! effect of busy streams on the masters.
+//! Stream benchmarks on three separate hosts with default timers: recovery from a power cut and from a broken host,
+//! needless restarts, and the effect of busy streams on the masters.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tepui_sdk::operator::Client;
 use tepui_testkit::hosts::Site;
 use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::MachineLock;
-use tepui_tests::hosts::{HostCluster, Pipeline, flights, run_in_site};
+use tepui_tests::hosts::{Baseline, HostCluster, Pipeline, flights, matrix, run_in_site};
 
 use crate::masters::elections::BusyLoops;
 use crate::{Figure, Settings};
@@ -101,6 +99,26 @@ async fn cut_power(site: &Arc<Site>, roles: &[Role]) -> anyhow::Result<Outage> {
 
     pipeline.verify_table().await?;
     Ok(Outage { until_commit, sender_wait: pipeline.take_longest_wait() })
+}
+
+/// Runs `broken-hosts`, and prints its matrix to standard error.
+pub(crate) fn broken_hosts(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+    if !require(Prerequisite::BrokenHosts) {
+        return Ok(Vec::new());
+    }
+
+    let cells = matrix::select_cells(&settings.only, settings.short)?;
+    let matrix_settings = matrix::Settings::new(settings.executable.clone());
+    let outcomes = matrix::run(&matrix_settings, &cells, &|line| eprintln!("{line}"))?;
+    eprintln!("{}", matrix::format_table(&outcomes));
+    matrix::check_outcomes(&outcomes)?;
+
+    let gaps = outcomes.iter().filter_map(|outcome| Some(outcome.output_gap?.as_secs_f64())).collect();
+    let delays = outcomes.iter().filter_map(|outcome| Some(outcome.named_after?.as_secs_f64())).collect();
+    Ok(vec![
+        Figure::of("broken-hosts", "longest gap in the output", "s", "p50 <= 5, max <= 10", gaps),
+        Figure::of("broken-hosts", "fault to a status that names the host", "s", "max <= 15", delays),
+    ])
 }
 
 /// Runs `restarts`.
@@ -221,46 +239,4 @@ fn counting_job(keys: u64, pace: &str) -> String {
          aggregate = {{ keys = ['key'], values = [{{ function = 'count', as = 'n' }}] }}
          sink.kind = 'stdout'"
     )
-}
-
-/// What stays the same in a cluster without failures.
-pub(super) struct Baseline {
-    term: u64,
-    generations: u64,
-    tasks: BTreeSet<String>,
-}
-
-impl Baseline {
-    async fn take(cluster: &HostCluster) -> anyhow::Result<Self> {
-        let term = cluster.raft_status().await?.term();
-        Self::read(&cluster.operator, term).await
-    }
-
-    pub(super) async fn read(operator: &Client, term: u64) -> anyhow::Result<Self> {
-        let drivers = operator.get_drivers(None).await?;
-        let tasks = operator.get_tasks().await?.tasks;
-        Ok(Self {
-            term,
-            generations: drivers.iter().map(|driver| driver.generation()).sum(),
-            tasks: tasks.into_iter().filter_map(|task| task.task_id?.value).collect(),
-        })
-    }
-
-    async fn count_changes(
-        &self,
-        cluster: &HostCluster,
-        id: &'static str,
-        load: &str,
-    ) -> anyhow::Result<Vec<Figure>> {
-        Ok(self.compare(&Self::take(cluster).await?, id, load).into())
-    }
-
-    pub(super) fn compare(&self, now: &Self, id: &'static str, load: &str) -> [Figure; 3] {
-        let counts = [
-            ("driver restarts", now.generations - self.generations),
-            ("original drivers and executors lost", self.tasks.difference(&now.tasks).count() as u64),
-            ("elections", now.term - self.term),
-        ];
-        counts.map(|(what, count)| Figure::single(id, &format!("{what} {load}"), "", "0", count as f64))
-    }
 }

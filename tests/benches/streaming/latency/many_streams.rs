@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
+use tepui_tests::hosts::Baseline;
 
 use super::outputs::Webhook;
 use super::senders::{Input, Sender, create_http_client};
 use super::{MEMORY_PERIOD, pass_one_record, pass_records, submit};
 use crate::cluster::BenchCluster;
 use crate::meter::{Memory, Meter, read_counter};
-use crate::streaming::hosts::Baseline;
 use crate::{Figure, Settings};
 
 const ID: &str = "many-streams";
