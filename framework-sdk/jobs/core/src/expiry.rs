@@ -42,6 +42,8 @@ pub(crate) struct JobExpiry {
     pub(crate) due_at_ms: Option<u64>,
     needs: BTreeSet<JobName>,
     held_until_ms: u64,
+    /// When this driver first saw that the job's end is dated in the future. It has ended by then.
+    ended_by_ms: Option<u64>,
 }
 
 /// A [`Command::Watch`] whose response waits.
@@ -151,7 +153,12 @@ impl JobScheduler {
         }
         job.expiry.needs = needs;
 
-        let due_at_ms = match (job.spec().expire_after_ms, job.find_end_ms()) {
+        let now_ms = self.context.now_ms;
+        let end_ms = job.find_end_ms();
+        job.expiry.ended_by_ms =
+            if end_ms > Some(now_ms) { job.expiry.ended_by_ms.or(Some(now_ms)) } else { None };
+
+        let due_at_ms = match (job.spec().expire_after_ms, job.expiry.ended_by_ms.or(end_ms)) {
             (Some(after_ms), Some(end_ms)) if !job.record.purge && !expiries.is_needed(name) => {
                 Some(job.expiry.held_until_ms.max(end_ms + after_ms))
             }

@@ -15,6 +15,7 @@ use crate::indexes::IndexTable;
 use crate::placement::{Demand, PlacementState, PreparedLaunches};
 use crate::service::{ServiceState, StartGate};
 use crate::spec::{JobKind, JobSpec, RestartPolicy};
+use crate::storage::gaps::ScheduleGaps;
 use crate::storage::records::{
     JobRecord, PINS_PER_PAGE, PinRecord, RecordId, TASKS_PER_PAGE, encode, push_bounded,
 };
@@ -50,6 +51,7 @@ pub(crate) struct Job {
     /// Why tasks wait, if not for an offer.
     pub(crate) blocked_reason: Option<WaitingReason>,
     pub(crate) next_run_at_ms: Option<u64>,
+    pub(crate) gaps: ScheduleGaps,
     pub(crate) unsaved: BTreeSet<RecordId>,
     pub(crate) endpoints_changed: bool,
     /// The DNS pages as this driver last wrote them.
@@ -120,7 +122,7 @@ impl Job {
             self.record.events.clear();
         }
         if self.is_purged() {
-            self.unsaved.extend([RecordId::State, RecordId::Exits]);
+            self.unsaved.extend([RecordId::State, RecordId::Exits, RecordId::Gaps]);
             self.unsaved.extend(self.specs.keys().map(|&version| RecordId::Spec { version }));
             self.drop_tables(|_| true);
         }
@@ -171,6 +173,7 @@ impl Job {
             RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
             RecordId::Gate => (self.service.gate == StartGate::Closed).then(|| encode(&())),
             RecordId::Exits => (!self.exits.is_empty()).then(|| encode(&self.exits)),
+            RecordId::Gaps => (!self.gaps.is_empty()).then(|| encode(&self.gaps)),
             RecordId::Repair => self.service.is_repair.then(|| encode(&())),
             RecordId::State => Some(encode(&self.record)),
             RecordId::Restart => Some(encode(&self.restart_through?)),

@@ -80,6 +80,14 @@ impl JobScheduler {
         Ok(Self { context, jobs, changed, saved_record, ..Self::default() })
     }
 
+    /// Takes back the schedules that a wrong clock has moved ahead. Call it after [`Self::recover`], if the masters
+    /// have confirmed the time.
+    pub fn rewind_schedules(&mut self) {
+        for job in self.jobs.values_mut() {
+            job.rewind_schedule(self.context.now_ms);
+        }
+    }
+
     /// Returns the current version of a job.
     pub fn spec(&self, name: &str) -> Option<&JobSpec> {
         self.jobs.get(name).map(|job| job.spec())

@@ -3,8 +3,8 @@
 //! The cursor `scheduled_until_ms` shares a record with the runs, and never falls by itself. So no scheduled time gets
 //! two runs, whatever dies and however the clock moves.
 //!
-//! A cursor that is far ahead of the clock suspends the schedule. The driver cannot know whether the clock was wrong
-//! then or is wrong now, so it reports this, and the user may reset the cursor by stopping and running the job.
+//! If the cursor is far ahead of the clock, the schedule continues in its [`ScheduleGaps`]. Elsewhere it is suspended,
+//! which the driver reports, and the user may reset the cursor by stopping and running the job.
 
 use tepui_jobs_status::WaitingCause;
 
@@ -12,6 +12,8 @@ use crate::batch::MAX_RUNS;
 use crate::context::{Context, Deadlines};
 use crate::job::{Job, WaitingReason};
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
+use crate::storage::gaps::ScheduleGaps;
+use crate::storage::records::RecordId;
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::RETRY_INTERVAL_MS;
 
@@ -31,6 +33,7 @@ impl Job {
             record.scheduled_until_ms = now_ms;
             record.missed_until_ms = record.missed_until_ms.min(now_ms);
             record.queued = false;
+            self.edit_gaps(|gaps| *gaps = ScheduleGaps::default());
             self.log(
                 now_ms,
                 &format!("the schedule was reset to the clock, so times until {cursor} may run again"),
@@ -38,11 +41,36 @@ impl Job {
         }
 
         self.explain_days(now_ms);
-        self.schedule_after(now_ms);
+        self.skip_until(now_ms);
+    }
+
+    /// Returns to the times that have had no run, if the cursor is ahead of the clock.
+    pub(crate) fn rewind_schedule(&mut self, now_ms: u64) {
+        if self.record.missed_until_ms > now_ms {
+            self.edit().missed_until_ms = now_ms;
+        }
+
+        let before_ms = self.cursor_ms();
+        if before_ms > now_ms + MAX_CLOCK_SKEW_MS {
+            self.edit_gaps(|gaps| gaps.seek(now_ms));
+            self.schedule_after(0);
+        }
+        if self.cursor_ms() < before_ms {
+            self.edit().queued = false;
+            self.log(
+                now_ms,
+                "the clock went back; the schedule continues with the times that have had no run",
+            );
+        }
     }
 
     /// Continues a stored schedule, which an earlier release may have read differently.
     pub(crate) fn resume_schedule(&mut self, now_ms: u64) {
+        // The clock has returned from the past, where no runs were owed.
+        if now_ms >= self.record.scheduled_until_ms {
+            self.edit_gaps(|gaps| gaps.seek(now_ms));
+        }
+
         self.explain_days(now_ms);
         self.schedule_after(0);
     }
@@ -50,7 +78,7 @@ impl Job {
     /// Skips what the former cluster may have run between the backup and the restore.
     pub(crate) fn skip_restored_runs(&mut self, context: &Context) {
         let Some(schedule) = self.spec().schedule.clone() else { return };
-        if self.record.scheduled_until_ms >= context.restored_at_ms {
+        if self.cursor_ms() >= context.restored_at_ms {
             return;
         }
 
@@ -80,7 +108,7 @@ impl Job {
 
         let cursor = self.format_cursor_if_ahead(now_ms)?;
         let next_ms = self.spec().schedule.as_ref()?.next_after(now_ms)?;
-        if next_ms > self.record.scheduled_until_ms {
+        if next_ms > self.cursor_ms() {
             return None;
         }
 
@@ -92,7 +120,7 @@ impl Job {
     }
 
     fn format_cursor_if_ahead(&self, now_ms: u64) -> Option<String> {
-        let cursor_ms = self.record.scheduled_until_ms;
+        let cursor_ms = self.cursor_ms();
         let schedule = self.spec().schedule.as_ref()?;
         (cursor_ms > now_ms + MAX_CLOCK_SKEW_MS).then(|| schedule.format_time(cursor_ms))
     }
@@ -106,16 +134,47 @@ impl Job {
         }
     }
 
+    fn cursor_ms(&self) -> u64 {
+        self.gaps.cursor_ms().unwrap_or(self.record.scheduled_until_ms)
+    }
+
+    fn edit_gaps(&mut self, change: impl FnOnce(&mut ScheduleGaps)) {
+        let before = self.gaps.clone();
+        change(&mut self.gaps);
+        if self.gaps != before {
+            self.unsaved.insert(RecordId::Gaps);
+        }
+    }
+
+    /// Moves the cursor over times that get no run, and remembers a long jump as a gap.
+    fn skip_until(&mut self, time_ms: u64) {
+        let after_ms = self.cursor_ms();
+        let until_ms = time_ms.min(self.gaps.end_ms().unwrap_or(u64::MAX));
+        self.schedule_after(time_ms);
+
+        if self.spec().schedule.is_some() && until_ms > after_ms + MAX_CLOCK_SKEW_MS {
+            self.edit_gaps(|gaps| gaps.insert(after_ms, until_ms));
+        }
+    }
+
     /// Moves the cursor forward and computes the next scheduled time.
     fn schedule_after(&mut self, time_ms: u64) {
         if time_ms > self.record.scheduled_until_ms {
             self.edit().scheduled_until_ms = time_ms;
         }
+        self.edit_gaps(|gaps| gaps.advance(time_ms));
 
-        let schedule = if self.record.stopped { None } else { self.spec().schedule.as_ref() };
-        let cursor_ms = self.record.scheduled_until_ms;
-        self.next_run_at_ms =
-            schedule.and_then(|schedule| schedule.next_after(cursor_ms)).filter(|at| *at > cursor_ms);
+        loop {
+            let schedule = if self.record.stopped { None } else { self.spec().schedule.as_ref() };
+            let cursor_ms = self.cursor_ms();
+            self.next_run_at_ms =
+                schedule.and_then(|schedule| schedule.next_after(cursor_ms)).filter(|at| *at > cursor_ms);
+
+            match self.next_run_at_ms.zip(self.gaps.end_ms()) {
+                Some((next_ms, end_ms)) if next_ms > end_ms => self.edit_gaps(|gaps| gaps.seek(end_ms)),
+                _ => return,
+            }
+        }
     }
 
     pub(crate) fn trigger_runs(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
@@ -168,7 +227,11 @@ impl Job {
 
         let runs = describe_runs(schedule, due_ms, until_ms);
         self.log(now_ms, &format!("skipped the {runs}: {reason}"));
-        self.schedule_after(until_ms);
+        if is_missed || latest_ms > due_ms {
+            self.skip_until(until_ms);
+        } else {
+            self.schedule_after(until_ms);
+        }
         true
     }
 

@@ -23,6 +23,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use tracing::{info, warn};
 
 use super::CommandRequest;
+use super::clock::StepDetector;
 use super::failure_reports::ReportReader;
 
 const MAX_EVENTS_PER_TURN: usize = 1024;
@@ -33,8 +34,6 @@ const MAX_OPEN_REPORTS: usize = 64;
 const MAX_QUEUED_CALLS: usize = 200_000;
 /// Deadlines are in wall-clock time, so this bounds the delay after the clock has jumped.
 const MAX_SLEEP_MS: u64 = 10_000;
-/// The driver restarts if the clock goes back by more than this, because all its deadlines would wait for so long.
-const MAX_CLOCK_STEP_MS: u64 = 60_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 struct OpenRequest {
@@ -44,6 +43,7 @@ struct OpenRequest {
 
 pub(super) struct EventLoop {
     scheduler: JobScheduler,
+    steps: StepDetector,
     /// The commands that the core has.
     requests: BTreeMap<u64, OpenRequest>,
     last_request: u64,
@@ -53,9 +53,10 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(scheduler: JobScheduler) -> Self {
+    pub(super) fn new(scheduler: JobScheduler, steps: StepDetector) -> Self {
         Self {
             scheduler,
+            steps,
             requests: BTreeMap::new(),
             last_request: 0,
             responses: Vec::new(),
@@ -80,17 +81,10 @@ impl EventLoop {
         let mut receiving = receive(receiver).boxed();
         let mut reading = FuturesUnordered::new();
         let mut calls = Vec::new();
-        let mut latest_ms = 0;
 
         loop {
             let now_ms = unix_time_ms();
-            latest_ms = now_ms.max(latest_ms);
-            let step_ms = latest_ms - now_ms;
-            ensure!(
-                step_ms <= MAX_CLOCK_STEP_MS,
-                "the clock went back by {} s; exiting so that a new run of the driver starts with new deadlines",
-                step_ms / 1000
-            );
+            self.steps.check()?;
 
             // Such an update is not acknowledged yet, so a successor of this driver would get it again.
             for status in take(&mut self.failures).into_iter().map(Box::new) {

@@ -6,6 +6,7 @@
 //! ```
 
 mod client;
+mod clock;
 mod event_loop;
 mod failure_reports;
 mod process;

@@ -15,8 +15,9 @@ use tepui_sdk::scheduler::Driver;
 use tepui_sdk::state_store::RegisterClient;
 use tepui_sdk::tepui::operator::{Call, DriverSpec, call};
 use tepui_sdk::v1;
-use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::clock::{agreed_time_ms, unix_time_ms};
 
+use super::clock::StepDetector;
 use super::event_loop::EventLoop;
 use super::failure_reports::ReportReader;
 use super::queued::apply_queued;
@@ -65,7 +66,11 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
     let (entries, sequence) = Box::pin(apply_queued(&registers, &config)).await?;
     tracing::info!(registers = entries.len(), generation, "recovering the jobs");
     let records = entries.into_iter().map(|entry| (entry.key, entry.value.unwrap_or_default())).collect();
-    let scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
+    let steps = StepDetector::start();
+    let mut scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
+    if agreed_time_ms().is_some() {
+        scheduler.rewind_schedules();
+    }
 
     let (driver, handle, events) = Driver::builder(framework)
         .masters(environment.masters.clone())
@@ -79,8 +84,9 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
         framework_id: environment.framework_id().value().to_owned(),
         token: token.clone(),
     };
-    let event_loop =
-        Box::pin(EventLoop::new(scheduler).run(events, &handle, &registers, &receiver, &reports, sequence));
+    let event_loop = Box::pin(
+        EventLoop::new(scheduler, steps).run(events, &handle, &registers, &receiver, &reports, sequence),
+    );
 
     tokio::select! {
         result = Box::pin(driver.run()) => result.context("stay subscribed"),

@@ -2,6 +2,7 @@
 
 mod dns;
 pub(crate) mod expired_keys;
+pub(crate) mod gaps;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod store;

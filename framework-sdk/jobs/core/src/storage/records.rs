@@ -18,6 +18,7 @@ pub const RECORD_PREFIX: &str = "job.";
 /// Earlier releases refuse an unknown key under [`RECORD_PREFIX`], and ignore these.
 const RESTART_PREFIX: &str = "restart.";
 const EXITS_PREFIX: &str = "exits.";
+const GAPS_PREFIX: &str = "gaps.";
 const GATE_PREFIX: &str = "gate.";
 const REPAIR_PREFIX: &str = "repair.";
 const RESERVATION_PREFIX: &str = "reservation.";
@@ -42,6 +43,7 @@ pub(crate) enum RecordId {
     Spec { version: u64 },
     Gate,
     Exits,
+    Gaps,
     State,
     Restart,
     Repair,
@@ -58,6 +60,7 @@ impl RecordId {
             Self::Spec { version } => format!("{RECORD_PREFIX}{job}.spec.{version}"),
             Self::Gate => format!("{GATE_PREFIX}{job}"),
             Self::Exits => format!("{EXITS_PREFIX}{job}"),
+            Self::Gaps => format!("{GAPS_PREFIX}{job}"),
             Self::State => format!("{RECORD_PREFIX}{job}.state"),
             Self::Restart => format!("{RESTART_PREFIX}{job}"),
             Self::Repair => format!("{REPAIR_PREFIX}{job}"),
@@ -72,6 +75,7 @@ impl RecordId {
     pub(crate) fn parse(key: &str) -> Option<(&str, Self)> {
         for (prefix, id) in [
             (EXITS_PREFIX, Self::Exits),
+            (GAPS_PREFIX, Self::Gaps),
             (GATE_PREFIX, Self::Gate),
             (RESTART_PREFIX, Self::Restart),
             (REPAIR_PREFIX, Self::Repair),

@@ -74,6 +74,7 @@ pub(crate) fn load_jobs(
             let orphans = orphans.chain([
                 RecordId::Gate,
                 RecordId::Exits,
+                RecordId::Gaps,
                 RecordId::Restart,
                 RecordId::Repair,
                 RecordId::Transfers,
@@ -102,6 +103,7 @@ impl Job {
             }
             RecordId::Transfers => self.transfers = decode(value)?,
             RecordId::Exits => self.exits = decode(value)?,
+            RecordId::Gaps => self.gaps = decode(value)?,
             RecordId::Gate => self.service.gate = StartGate::Closed,
             RecordId::Repair => self.service.is_repair = true,
             RecordId::Restart => self.restart_through = Some(decode(value)?),

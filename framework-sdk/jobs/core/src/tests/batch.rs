@@ -217,6 +217,68 @@ fn a_clock_that_was_ahead_is_reported_until_the_user_resets_the_schedule() {
     assert!(events.last().unwrap().message.ends_with("scheduled time of run 1"), "{events:?}");
 }
 
+/// Restarts the driver at a time that the masters confirm, and returns the minutes of all runs.
+fn restart_at_agreed(cluster: &mut TestCluster, minute: u64) -> Vec<u64> {
+    cluster.now_ms = START_MS + minute * 60_000;
+    cluster.replace_scheduler();
+    cluster.scheduler.rewind_schedules();
+    cluster.settle();
+    finish_runs(cluster)
+}
+
+#[test]
+fn a_corrected_clock_resumes_the_schedule_and_passes_over_the_times_that_ran_early() {
+    let mut cluster = every_minute(OverlapPolicy::Skip, MissedPolicy::Latest, None);
+    for minute in [1, 5, 6, 1, 2] {
+        restart_at_agreed(&mut cluster, minute);
+    }
+    assert_eq!(cluster.status("a").summary.waiting_cause, None);
+
+    for minute in [3, 4, 5, 6] {
+        restart_at_agreed(&mut cluster, minute);
+    }
+    assert_eq!(restart_at_agreed(&mut cluster, 7), [1, 5, 6, 2, 3, 4, 7]);
+}
+
+#[test]
+fn a_schedule_that_was_created_under_a_fast_clock_runs_after_the_correction() {
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.advance(600_000);
+    cluster.run(&JobSpec { schedule: Some(Schedule::new("* * * * *")), ..batch("a", 1, 1.0) });
+
+    restart_at_agreed(&mut cluster, 0);
+    assert_eq!(restart_at_agreed(&mut cluster, 1), [1]);
+}
+
+#[test]
+fn no_sequence_of_clock_steps_repeats_a_run() {
+    for seed in 0..50 {
+        let mut cluster = every_minute(OverlapPolicy::Skip, MissedPolicy::Latest, None);
+        for step in 0..14 {
+            let minute = crate::storage::records::hash(&format!("{seed} {step} minute")) % 23;
+            let mut minutes = restart_at_agreed(&mut cluster, minute);
+            minutes.sort_unstable();
+            assert!(minutes.is_sorted_by(|a, b| a < b), "seed {seed}: {minutes:?}");
+        }
+    }
+}
+
+#[test]
+fn a_job_that_ended_under_a_fast_clock_expires_by_elapsed_time() {
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.advance(600_000);
+    cluster.run(&JobSpec { expire_after_ms: Some(60_000), ..batch("a", 1, 1.0) });
+    cluster.advance(500);
+    cluster.end("a", TaskFinished);
+
+    cluster.now_ms = START_MS;
+    cluster.restart();
+    cluster.advance(59_000);
+    assert!(cluster.scheduler.spec("a").is_some());
+    cluster.advance(2_000);
+    assert!(cluster.scheduler.spec("a").is_none());
+}
+
 #[test]
 fn a_schedule_whose_days_need_an_explanation_gets_it_once() {
     let mut cluster = TestCluster::new(1, 1);
