@@ -1,6 +1,7 @@
 //! Sandbox garbage collection: removes the sandboxes of tasks that terminated long ago, and parent directories that
 //! become empty. It never touches the sandbox of a task that the agent still tracks.
 
+mod file_age;
 mod wal_dirs;
 
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::file_age::find_age;
 pub(crate) use self::wal_dirs::WalCollector;
 use crate::images::ImageStore;
 use crate::layout::Layout;
@@ -42,6 +44,8 @@ impl GarbageCollector {
     pub(crate) async fn run(self, handle: LoopHandle, stats: Arc<AgentStats>, stop: CancellationToken) {
         let mut start = Instant::now();
         loop {
+            file_age::observe_clock();
+
             // Measure from start to start: a full pause after a long sweep would make the next one even longer.
             tokio::select! {
                 biased;
@@ -55,7 +59,7 @@ impl GarbageCollector {
                 tasks.chain(executors).map(str::to_owned).collect::<BTreeSet<String>>()
             });
             // Allow for coarse file timestamps: a sandbox that was just created is missing from `known`.
-            let listed_at = SystemTime::now() - Duration::from_secs(1);
+            let listed_at = Instant::now() - Duration::from_secs(1);
             let Some(known) = known.await else { return };
 
             let layout = self.layout.clone();
@@ -103,15 +107,13 @@ pub(crate) struct SweepResult {
 pub(crate) fn sweep(
     layout: &Layout,
     known: &BTreeSet<String>,
-    listed_at: SystemTime,
+    listed_at: Instant,
     delay: Duration,
 ) -> SweepResult {
     let pending = AtomicU64::new(0);
     let is_removable = |run: &Path| {
         let name = run.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let is_old = |changed: SystemTime| {
-            changed < listed_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
-        };
+        let is_old = |changed: SystemTime| find_age(changed) >= delay.max(listed_at.elapsed());
         if known.contains(name) || !fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir()) {
             return false;
         }
@@ -231,7 +233,7 @@ mod tests {
     /// Sweeps as if `known` had just been read from the agent.
     fn sweep(layout: &Layout, known: &BTreeSet<String>, delay: Duration) -> SweepResult {
         // File timestamps are coarse.
-        super::sweep(layout, known, SystemTime::now() + HOUR, delay)
+        super::sweep(layout, known, Instant::now() + HOUR, delay)
     }
 
     const HOUR: Duration = Duration::from_secs(3600);
@@ -279,7 +281,7 @@ mod tests {
     fn a_sandbox_newer_than_the_known_set_is_kept_even_on_a_full_disk() {
         let (_dir, layout) = layout();
         let run = sandbox(&layout, "t", "new");
-        let before = SystemTime::now() - HOUR;
+        let before = Instant::now() - HOUR;
         assert_eq!(super::sweep(&layout, &BTreeSet::new(), before, Duration::ZERO).removed, 0);
         assert!(run.exists());
     }

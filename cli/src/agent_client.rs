@@ -4,7 +4,7 @@
 //! certificate. A plain client sends its Basic credentials.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui_http::auth::{TICKET_PATH, Ticket, TicketRequest, UserInfo, WHOAMI_PATH};
@@ -26,8 +26,8 @@ pub(crate) struct AgentClient {
     agent_id: String,
     /// `host:port` of the agent.
     pub(crate) address: String,
-    /// The ticket and when to replace it. Unlike `Instant`, the wall clock advances while the host is suspended.
-    ticket: Arc<Mutex<Option<(Ticket, SystemTime)>>>,
+    /// The ticket and the uptime at which to replace it. Unlike `Instant`, that advances while the host is suspended.
+    ticket: Arc<Mutex<Option<(Ticket, i64)>>>,
 }
 
 impl AgentClient {
@@ -81,7 +81,7 @@ impl AgentClient {
 
     async fn get_ticket(&self) -> anyhow::Result<Ticket> {
         let mut cached = self.ticket.lock().await;
-        let now = SystemTime::now();
+        let now = tepui_std_ext::clock::uptime_ms();
         if let Some((ticket, _)) = cached.as_ref().filter(|(_, renew_at)| now < *renew_at) {
             return Ok(ticket.clone());
         }
@@ -98,7 +98,7 @@ impl AgentClient {
             );
         }
 
-        *cached = Some((ticket.clone(), now + Duration::from_millis(ticket.expires_in_ms / 2)));
+        *cached = Some((ticket.clone(), now.saturating_add_unsigned(ticket.expires_in_ms / 2)));
         Ok(ticket)
     }
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use nix::fcntl::OFlag;
 use reqwest::{Method, StatusCode};
 use tepui_proto::stream_status::WalLocations;
+use tepui_std_ext::clock::to_agreed_time;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -79,7 +80,14 @@ impl WalCollector {
         let is_plain =
             |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         let name = dir.path.file_name()?.to_str().filter(is_plain)?;
-        let modified_ms = dir.modified.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
+
+        // A date from a fast clock could pass for one after a restore.
+        let modified = dir.modified.min(to_agreed_time(dir.modified));
+        if modified > to_agreed_time(SystemTime::now()) {
+            return None;
+        }
+
+        let modified_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis();
         let path = format!("{}?agent={agent}&name={name}&modified_ms={modified_ms}", WalLocations::PATH);
 
         let master = self.master.borrow().clone()?;

@@ -303,7 +303,6 @@ fn read_size(image: &Path) -> Option<u64> {
 /// Lists a directory, most recently used first.
 fn list(dir: &Path) -> Vec<Entry> {
     let mut entries = Vec::new();
-    let now = SystemTime::now();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
         let path = entry.path();
@@ -315,7 +314,7 @@ fn list(dir: &Path) -> Vec<Entry> {
         } else {
             read_size(&path)
         };
-        let age = metadata.modified().ok().and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
+        let age = metadata.modified().map(crate::gc::find_age).unwrap_or_default();
         entries.push(Entry { path, age, size_bytes });
     }
 

@@ -91,13 +91,23 @@ pub fn agreed_time_ms() -> Option<i64> {
 
 /// Returns how far this host's clock is ahead of the agreed time, if that is known. A tolerated skew counts as 0.
 pub fn host_skew_ms() -> Option<i64> {
-    let skew_ms = host_origin_ms() - agreed_origin_ms()?;
-    Some(if skew_ms.unsigned_abs() > TOLERANCE_MS { skew_ms } else { 0 })
+    let agreed_ms = agreed_origin_ms()?;
+    if (agreed_ms + uptime_ms()).abs_diff(to_ms(host_time())) <= TOLERANCE_MS {
+        return Some(0);
+    }
+    Some(host_origin_ms() - agreed_ms)
 }
 
 /// Returns whether this host's clock is known to differ from the agreed time.
 pub fn is_host_skewed() -> bool {
     host_skew_ms().is_some_and(|skew_ms| skew_ms != 0)
+}
+
+/// Converts a recent reading of this host's clock to the agreed time.
+pub fn to_agreed_time(host: SystemTime) -> SystemTime {
+    let skew_ms = host_skew_ms().unwrap_or(0);
+    let skew = Duration::from_millis(skew_ms.unsigned_abs());
+    if skew_ms > 0 { host - skew } else { host + skew }
 }
 
 /// Makes this process take the agreed time from the leader's responses.

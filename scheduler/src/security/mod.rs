@@ -9,7 +9,7 @@
 //! hosts        joining, renewal, agent IDs           tokens      creation and revocation
 //! transitions  enable, strict, CA rotation           activity    who still uses plain HTTP or an old CA
 //! users        the rights of users and teams         handover    drivers change their owner
-//! separation   who shares a Unix user
+//! separation   who shares a Unix user                postdated   tokens from a fast clock
 //! key_ring     the file of sealing keys              key_rotation   replaces the sealing key
 //! client       calls to other masters                reload      replaceable passwords and ACLs
 //! ```
@@ -22,6 +22,7 @@ pub(crate) mod hosts;
 mod key_ring;
 mod key_rotation;
 pub mod messages;
+mod postdated;
 mod reload;
 mod separation;
 mod startup;
@@ -337,6 +338,7 @@ pub(crate) async fn maintain(app: Arc<App>) {
     let mut reloads = tokio::time::interval(RELOAD_INTERVAL);
     reloads.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut known = app.applied_state.latest().registry.security.clone();
+    let mut postdated = postdated::PostdatedTokens::default();
 
     loop {
         app.stop.run_until_cancelled(Box::pin(key_rotation::fetch_missing_key(&app))).await;
@@ -360,6 +362,7 @@ pub(crate) async fn maintain(app: Arc<App>) {
                 if let Err(error) = app.security.load_operator_certificate() {
                     tracing::warn!(%error, "failed to reload --tls-cert; keeping the previous certificate");
                 }
+                app.stop.run_until_cancelled(Box::pin(postdated.expire(&app, is_serving))).await;
             }
         }
     }

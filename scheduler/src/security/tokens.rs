@@ -102,7 +102,7 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
 }
 
 /// Returns the change that deletes tokens, with the records by which masters could repeat a join with them.
-fn delete_tokens(state: &SecurityState, matches: &dyn Fn(&TokenRecord) -> bool) -> ChangeSecurity {
+pub(super) fn delete_tokens(state: &SecurityState, matches: &dyn Fn(&TokenRecord) -> bool) -> ChangeSecurity {
     let tokens = state.tokens.values().filter(|token| matches(token));
     let delete_tokens: Vec<String> = tokens.map(|token| token.id.clone()).collect();
 

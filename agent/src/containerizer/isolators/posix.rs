@@ -48,7 +48,7 @@ fn update_latest_link(runs: &Path, container_id: &str) -> io::Result<()> {
 mod tests {
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use tepui_agent_core::{Launch, TaskKey};
 
@@ -65,7 +65,7 @@ mod tests {
             scope.spawn(|| {
                 let known = (0..1000).map(|number| number.to_string()).collect::<BTreeSet<_>>();
                 while !done.load(Ordering::Relaxed) {
-                    gc::sweep(&layout, &known, SystemTime::now(), Duration::ZERO);
+                    gc::sweep(&layout, &known, tokio::time::Instant::now(), Duration::ZERO);
                 }
             });
             let failed = (0..1000).find_map(|number| {

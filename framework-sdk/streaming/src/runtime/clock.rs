@@ -1,9 +1,6 @@
 //! Steady clock: starts at a wall-clock time, and then advances by elapsed time, whatever the wall clock does.
 
-use std::time::Duration;
-
-use nix::time::{ClockId, clock_gettime};
-use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::clock::{unix_time_ms, uptime_ms};
 
 /// A smaller change of the wall clock is followed at once.
 const MIN_STEP_MS: u64 = 1000;
@@ -20,11 +17,11 @@ impl SteadyClock {
     /// Starts at the wall clock, or at `reached_ms` if a predecessor has come further.
     pub(crate) fn start(reached_ms: Option<i64>) -> Self {
         let start_ms = unix_time_ms().cast_signed().max(reached_ms.unwrap_or(i64::MIN));
-        Self { boot_ms: start_ms - read_uptime_ms() }
+        Self { boot_ms: start_ms - uptime_ms() }
     }
 
     pub(crate) fn now_ms(self) -> i64 {
-        self.boot_ms.saturating_add(read_uptime_ms())
+        self.boot_ms.saturating_add(uptime_ms())
     }
 }
 
@@ -51,12 +48,6 @@ impl StepFilter {
     pub(crate) fn apply(self, wall_ms: i64, steady_ms: i64) -> i64 {
         wall_ms.min(steady_ms + self.offset_ms)
     }
-}
-
-/// Unlike an `Instant`, this includes the time for which the host was suspended.
-fn read_uptime_ms() -> i64 {
-    let uptime = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux always has this clock");
-    i64::try_from(Duration::from(uptime).as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

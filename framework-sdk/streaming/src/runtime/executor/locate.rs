@@ -1,5 +1,6 @@
 //! Driver discovery: reads the driver's address from the job's register at the leading master.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use serde::Deserialize;
 use tepui_sdk::environment::REGISTER_TOKEN;
 use tepui_sdk::operator::Client;
 use tepui_sdk::state_store::{RegisterError, RegisterReader};
+use tepui_std_ext::clock::is_host_skewed;
 
 use crate::storage::register::REGISTER_KEY;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The driver's location according to the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +57,16 @@ impl MastersLocator {
             reader = reader.token(&token);
         }
         Self { reader }
+    }
+
+    /// Keeps the agreed time current. An executor seldom calls the masters, so it asks while its host disagrees.
+    pub(crate) async fn follow_time(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(TIME_CHECK_INTERVAL).await;
+            if is_host_skewed() {
+                let _only_its_time_matters = self.locate().await;
+            }
+        }
     }
 }
 

@@ -82,6 +82,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
 
     let exit = tokio::select! {
         exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, ORPHAN_TIMEOUT) => exit,
+        never = Box::pin(locator.follow_time()) => match never {},
         reason = receiving => {
             let Some(fault) = reason.fault else { return Err(reason.into()) };
             error!("{reason}");

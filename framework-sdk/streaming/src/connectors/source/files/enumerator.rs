@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
-use tepui_std_ext::clock::since_unix_epoch;
+use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 use tepui_std_ext::sync::get_unshared;
 
 use super::access_points::AccessPoints;
@@ -299,7 +299,8 @@ impl FileEnumerator {
             scan.chunks.sort_by(|a, b| listing::reading_order(&a.file).cmp(&listing::reading_order(&b.file)));
         }
 
-        self.backlog.peek(&self.source, i64::try_from(since_unix_epoch(now).as_millis()).unwrap_or(i64::MAX));
+        let agreed = since_unix_epoch(to_agreed_time(now));
+        self.backlog.peek(&self.source, i64::try_from(agreed.as_millis()).unwrap_or(i64::MAX));
         scan.chunks.extend(self.backlog.list_holds(&self.index, position, &scan.chunks));
 
         let tombstones = self.tombstones(position, scan);
@@ -383,7 +384,9 @@ impl FileEnumerator {
     }
 
     fn check_ancestors(&mut self, listing: &Listing, now: SystemTime) -> Result<(), SourceError> {
-        if listing.files.is_empty() || self.next_table_check_at.is_some_and(|at| now < at) {
+        if listing.files.is_empty()
+            || self.next_table_check_at.is_some_and(|at| (at - TABLE_CHECK_INTERVAL..at).contains(&now))
+        {
             return Ok(());
         }
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
-use tepui_std_ext::clock::since_unix_epoch;
+use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 
 use super::lake::{self, ListedTables, TableFormat};
 use super::objects::list_objects;
@@ -48,8 +48,10 @@ impl FileStamp {
         (self.id, self.size, self.changed_ns) == (other.id, other.size, other.changed_ns)
     }
 
+    /// A file has its date from this host's clock or from a server's, which is more likely to show the agreed time.
     pub(super) fn changed_within(self, period: Duration, now: SystemTime) -> bool {
-        Duration::from_nanos(self.changed_ns.abs_diff(unix_ns(now))) < period
+        let is_near = |now| Duration::from_nanos(self.changed_ns.abs_diff(unix_ns(now))) < period;
+        is_near(now) || is_near(to_agreed_time(now))
     }
 }
 

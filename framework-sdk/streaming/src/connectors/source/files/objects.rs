@@ -203,7 +203,7 @@ impl RenameDetector {
             return Ok(false);
         }
         if let Some(since) = self.suspected_at.get(&stamp.id) {
-            return Ok(now < *since + SETTLE_TIME);
+            return Ok((*since - SETTLE_TIME..*since + SETTLE_TIME).contains(&now));
         }
 
         let Some(head) = read_head(source, name)? else { return Ok(false) };

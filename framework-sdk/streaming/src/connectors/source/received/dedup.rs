@@ -155,6 +155,16 @@ impl SenderSequences {
 
     /// Returns the position updates for senders. Above the limit, the longest-idle senders are evicted.
     pub(super) fn into_updates(mut self) -> Vec<Chunk> {
+        // A sender that a fast clock has dated would outlast all active ones.
+        if !self.advanced.is_empty() {
+            for (name, progress) in &mut self.last {
+                if progress.accepted_ms > self.now_ms + RETRY_HORIZON_MS {
+                    progress.accepted_ms = self.now_ms - 1;
+                    self.advanced.insert(name.clone());
+                }
+            }
+        }
+
         let mut updates = Vec::new();
         let excess = self.last.len().saturating_sub(MAX_SENDERS);
         if excess > 0 {
@@ -451,6 +461,18 @@ mod tests {
 
         senders.now_ms += RETRY_HORIZON_MS;
         assert!(list_problems(&senders).is_empty());
+    }
+
+    #[test]
+    fn a_senders_time_in_the_future_is_taken_back_and_its_number_stays() {
+        let update = position_update(format!("{SENDER_PREFIX}early"), 3, Some(1 << 40));
+        let mut position = Position::new();
+        position.insert(update.file, update.after);
+
+        let mut senders = SenderSequences::new(&position, 100);
+        assert_eq!(senders.accept("new", 1, 0), Ok(true));
+        let updates = senders.into_updates();
+        assert_eq!((updates[0].after.offset, updates[0].after.event_ms), (3, Some(99)));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use object_store::client::HttpRequest;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde::Deserialize;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::TrustRoots;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
@@ -250,7 +251,11 @@ impl KeysDocument {
 }
 
 pub(super) fn find_time_until(time: Timestamp) -> Duration {
-    Duration::try_from(Timestamp::now().duration_until(time)).unwrap_or_default()
+    Duration::try_from(read_agreed_time().duration_until(time)).unwrap_or_default()
+}
+
+pub(super) fn read_agreed_time() -> Timestamp {
+    Timestamp::from_millisecond(unix_time_ms().cast_signed()).unwrap_or(Timestamp::MAX)
 }
 
 pub(super) fn describe_denial(origin: &'static str, reason: impl Into<String>) -> BucketError {

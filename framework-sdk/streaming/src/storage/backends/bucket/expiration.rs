@@ -37,7 +37,7 @@ impl ExpirationMonitor {
 
     pub(super) fn observe(&self, key: &Key, response: &Response) {
         let header = find_header(response, "x-amz-expiration").unwrap_or_default();
-        self.record(key.as_ref(), &header, Instant::now(), Timestamp::now());
+        self.record(key.as_ref(), &header, Instant::now(), super::credentials::read_agreed_time());
     }
 
     fn record(&self, key: &str, header: &str, now: Instant, wall_time: Timestamp) {

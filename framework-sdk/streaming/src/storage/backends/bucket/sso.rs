@@ -78,7 +78,7 @@ impl SsoRole {
         let issued: TokenResponse = self.call(transport, request).await?;
 
         // The AWS tools need the new refresh token too.
-        let expiry = Timestamp::now() + Duration::from_secs(issued.expires_in.into());
+        let expiry = super::credentials::read_agreed_time() + Duration::from_secs(issued.expires_in.into());
         cache.insert("expiresAt".to_owned(), format!("{expiry:.0}").into());
         cache.insert("accessToken".to_owned(), issued.access_token.clone().into());
         if let Some(token) = issued.refresh_token {
