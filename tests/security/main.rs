@@ -6,6 +6,7 @@ mod aging;
 mod any_master;
 mod authorization;
 mod clients;
+mod clocks;
 mod harness;
 mod job_routes;
 mod lifecycle;
