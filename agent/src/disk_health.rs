@@ -1,28 +1,38 @@
-//! Disk health monitor: detects a full, read-only or failing disk under the agent's checkpoint or sandboxes.
+//! Disk health monitor: detects a full, read-only, failing, slow or hung disk under the checkpoint or sandboxes.
 //!
 //! Every request to the master carries the current fault, and the master withholds the agent from offers meanwhile.
 //! A fault ends after several good probes in a row with a margin above the thresholds. The first probe precedes the
 //! registration and also requires the margin, so a restart does not end a fault.
+//!
+//! A write that hangs or fails is also a wait, for which the leader may give the agent up. A lack of space is none as
+//! long as the journal's reserve lasts, since the agent can still report its tasks.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use rustix::io::Errno;
+use tepui_proto::observation::{Attempt, Recorder, Subject};
 use tepui_proto::tepui::agent_link::disk_fault::Kind;
 use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
+use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, oneshot};
 
 use crate::layout::{Layout, is_disk_full};
+use crate::runtime::milliseconds;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between the probes that failed launches trigger.
 const TRIGGER_INTERVAL: Duration = Duration::from_millis(200);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// While the disk is healthy, only one in this many probes writes to it.
-const PROBES_PER_WRITE: u64 = 10;
+/// A probe that takes this many intervals is a fault. A pause of the agent counts as one interval.
+const HUNG_INTERVALS: u32 = 10;
+/// The disk is slow if each of this many probes in a row took `SLOW_SYNC`.
+const SLOW_PROBES: usize = 8;
+const SLOW_SYNC: Duration = Duration::from_millis(100);
 const PROBES_TO_RECOVER: u32 = 3;
 const PROBE_FILE: &str = ".probe";
 /// The default thresholds. A small disk needs only 5% of its size.
@@ -30,8 +40,11 @@ const MIN_FREE_BYTES: u64 = 256 << 20;
 const MIN_FREE_INODES: u64 = 1024;
 
 /// The monitor's result, shared by the components of the agent.
-#[derive(Default)]
 pub(crate) struct DiskHealth {
+    /// The agent's waits for its disk, to which the link checks add theirs.
+    pub(crate) waits: Recorder,
+    /// The durations of the latest probes.
+    sync_times: Mutex<VecDeque<Duration>>,
     fault: ArcSwapOption<DiskFault>,
     /// Why the journal cannot be written.
     pub(crate) journal_fault: ArcSwapOption<DiskFault>,
@@ -42,7 +55,34 @@ pub(crate) struct DiskHealth {
     pub(crate) suspected: Notify,
 }
 
+impl Default for DiskHealth {
+    fn default() -> Self {
+        Self {
+            waits: Recorder::new(Instant::now),
+            sync_times: Mutex::default(),
+            fault: ArcSwapOption::empty(),
+            journal_fault: ArcSwapOption::empty(),
+            volume_alerts: ArcSwap::default(),
+            changed: Notify::new(),
+            suspected: Notify::new(),
+        }
+    }
+}
+
 impl DiskHealth {
+    /// Returns the shortest time of the latest probes, if even that is slow.
+    pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
+        let times = lock(&self.sync_times);
+        let shortest = *times.iter().min()?;
+        (times.len() == SLOW_PROBES && shortest >= SLOW_SYNC).then(|| milliseconds(shortest))
+    }
+
+    fn record_sync_time(&self, time: Duration) {
+        let mut times = lock(&self.sync_times);
+        times.push_front(time);
+        times.truncate(SLOW_PROBES);
+    }
+
     pub(crate) fn fault(&self) -> Option<DiskFault> {
         self.fault.load().as_deref().cloned()
     }
@@ -75,12 +115,21 @@ pub(crate) struct DiskMonitor {
     min_free_bytes: Option<u64>,
     probes: u64,
     good_probes: u32,
+    /// Pending from the start of a probe until one finds that the disk works.
+    wait: Option<Attempt>,
+}
+
+/// A fault that a probe has found.
+struct ProbeFailure {
+    fault: DiskFault,
+    /// Whether the file system of the journal rejects all writes.
+    stops_journal: bool,
 }
 
 impl DiskMonitor {
     pub(crate) fn new(health: Arc<DiskHealth>, layout: &Layout, min_free_bytes: Option<u64>) -> Self {
         let dirs = vec![layout.work_dir().to_owned(), layout.meta(), layout.sandboxes()];
-        Self { health, dirs, min_free_bytes, probes: 0, good_probes: 0 }
+        Self { health, dirs, min_free_bytes, probes: 0, good_probes: 0, wait: None }
     }
 
     /// Probes periodically. Never completes.
@@ -97,26 +146,45 @@ impl DiskMonitor {
 
     pub(crate) async fn probe(&mut self) {
         let is_suspect = self.probes == 0 || self.health.fault().is_some();
-        let writes = is_suspect || self.probes.is_multiple_of(PROBES_PER_WRITE);
         self.probes += 1;
 
         let dirs = self.dirs.clone();
         let min_free_bytes = self.min_free_bytes;
+        let health = self.health.clone();
+        self.wait.get_or_insert_with(|| health.waits.begin(Subject::OwnDisk));
+
         let (sender, mut result) = oneshot::channel();
         // A hung disk would keep a blocking task, and with it the process, from ever ending.
         let _skipped_on_error = std::thread::Builder::new().name("disk-probe".to_owned()).spawn(move || {
-            drop(sender.send(probe_dirs(&dirs, min_free_bytes, is_suspect, writes)));
+            let started_at = Instant::now();
+            let failure = probe_dirs(&dirs, min_free_bytes, is_suspect);
+            health.record_sync_time(started_at.elapsed());
+            drop(sender.send(failure));
         });
 
-        match tokio::time::timeout(PROBE_TIMEOUT, &mut result).await {
-            Ok(Ok(found)) => self.record(found.or(self.health.journal_fault.load_full().as_deref().cloned())),
-            Ok(Err(_no_thread)) => {}
-            Err(_elapsed) => {
-                let cause = format!("the disk has not responded for {PROBE_TIMEOUT:?}");
-                self.record(Some(build_fault(Kind::Failing, &self.dirs[0], cause)));
-                drop(result.await);
+        for intervals in 1..=u32::MAX {
+            match tokio::time::timeout(PROBE_INTERVAL, &mut result).await {
+                Ok(Ok(failure)) => return self.finish_probe(failure),
+                Ok(Err(_no_thread)) => break,
+                Err(_elapsed) if intervals == HUNG_INTERVALS => {
+                    let cause = format!("the disk has not responded for {:?}", PROBE_INTERVAL * intervals);
+                    self.record(Some(build_fault(Kind::Failing, &self.dirs[0], cause)));
+                }
+                Err(_elapsed) => {}
             }
         }
+        self.wait = None;
+    }
+
+    fn finish_probe(&mut self, failure: Option<ProbeFailure>) {
+        match &failure {
+            Some(failure) if failure.stops_journal => {}
+            Some(_) => self.wait = None,
+            None => self.wait.take().into_iter().for_each(Attempt::succeed),
+        }
+
+        let journal_fault = self.health.journal_fault.load_full();
+        self.record(failure.map(|failure| failure.fault).or(journal_fault.as_deref().cloned()));
     }
 
     fn record(&mut self, mut found: Option<DiskFault>) {
@@ -145,12 +213,7 @@ impl DiskMonitor {
 }
 
 /// Returns the first fault. Each file system is probed once. Blocking.
-fn probe_dirs(
-    dirs: &[PathBuf],
-    min_free_bytes: Option<u64>,
-    needs_margin: bool,
-    writes: bool,
-) -> Option<DiskFault> {
+fn probe_dirs(dirs: &[PathBuf], min_free_bytes: Option<u64>, needs_margin: bool) -> Option<ProbeFailure> {
     let mut devices = Vec::new();
     let mut probe = |dir: &Path| -> io::Result<Option<DiskFault>> {
         let stat = rustix::fs::statvfs(dir)?;
@@ -166,7 +229,7 @@ fn probe_dirs(
 
         let bytes = [stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize));
         let shortage = find_shortage(bytes, [stat.f_favail, stat.f_files], min_free_bytes, needs_margin);
-        if shortage.is_none() && writes {
+        if shortage.is_none() {
             let path = dir.join(PROBE_FILE);
             let mut file = File::create(&path)?;
             fs::remove_file(&path)?;
@@ -177,11 +240,19 @@ fn probe_dirs(
     };
 
     dirs.iter().find_map(|dir| match probe(dir) {
-        Ok(found) => found,
+        Ok(found) => found.map(|fault| ProbeFailure { fault, stops_journal: false }),
         // An operator may delete all sandboxes to free space. The next launch creates their directory again.
         Err(error) if error.kind() == ErrorKind::NotFound && Some(dir) == dirs.last() => None,
-        Err(error) => Some(describe_error(dir, &error)),
+        Err(error) => Some(ProbeFailure {
+            fault: describe_error(dir, &error),
+            stops_journal: is_broken_file_system(&error) && Some(dir) != dirs.last(),
+        }),
     })
+}
+
+fn is_broken_file_system(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::ReadOnlyFilesystem
+        || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::UCLEAN | Errno::STALE))
 }
 
 /// Compares free space and inodes with their thresholds. A file system without a limit reports a total of zero.
@@ -264,10 +335,23 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_is_slow_only_while_all_of_its_latest_probes_are() {
+        let health = DiskHealth::default();
+        for ms in [2_000, 300, 200, 400, 300, 300, 300, 300] {
+            assert_eq!(health.slow_sync_ms(), None);
+            health.record_sync_time(Duration::from_millis(ms));
+        }
+        assert_eq!(health.slow_sync_ms(), Some(200));
+
+        health.record_sync_time(Duration::from_millis(20));
+        assert_eq!(health.slow_sync_ms(), None);
+    }
+
+    #[test]
     fn a_failed_write_is_reported_with_its_path_and_cause() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(PROBE_FILE)).unwrap();
-        let fault = probe_dirs(&[dir.path().to_owned()], Some(0), false, true).unwrap();
+        let fault = probe_dirs(&[dir.path().to_owned()], Some(0), false).unwrap().fault;
         assert_eq!((fault.kind(), Path::new(fault.path())), (Kind::Failing, dir.path()));
         assert!(fault.cause().contains("Is a directory"), "{fault:?}");
     }

@@ -36,7 +36,7 @@ use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full};
 use crate::master_link::{MasterLink, merge_addresses};
-use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
+use crate::runtime::{AgentStats, EventLoop, EventLoopParts, FileRuntime, LoopHandle, LoopReceivers};
 use crate::secrets::SecretResolver;
 use crate::security::Security;
 use crate::shim::namespaces;
@@ -53,6 +53,7 @@ pub struct Server {
     /// Stops the external interfaces: HTTP and the master link.
     stop_external: CancellationToken,
     stop: CancellationToken,
+    file_runtime: FileRuntime,
     _lock: WorkDirLock,
 }
 
@@ -108,6 +109,8 @@ impl Server {
             handle,
             masters,
             stats: AgentStats::new(),
+            file_runtime: FileRuntime::start()
+                .map_err(|error| Error::Config(format!("failed to start threads: {error}")))?,
             tracker,
             stop_external: CancellationToken::new(),
             stop: CancellationToken::new(),
@@ -126,9 +129,13 @@ impl Server {
 
         let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
             startup.recover(file.state().clone()).await?;
-        let containers = startup.start_containerizer(&app, dns)?;
-        containers.adopt(adopted);
-        containers.guard_volumes(startup.stats.disk.clone());
+        let containers = {
+            let _entered = startup.file_runtime.handle.enter();
+            let containers = startup.start_containerizer(&app, dns)?;
+            containers.adopt(adopted);
+            containers.guard_volumes(startup.stats.disk.clone());
+            containers
+        };
         recovered.push(Input::Recovered { processes, executors });
 
         startup.start_disk_monitor().await;
@@ -137,7 +144,7 @@ impl Server {
         startup.start_garbage_collector();
         drop((guards.0.disarm(), guards.1.disarm()));
 
-        let Startup { config, masters, tracker, stop_external, stop, .. } = startup;
+        let Startup { config, masters, tracker, stop_external, stop, file_runtime, .. } = startup;
         tracing::info!(%address, work_dir = %config.work_dir.display(), "agent started");
         Ok(Self {
             address,
@@ -148,6 +155,7 @@ impl Server {
             tracker,
             stop_external,
             stop,
+            file_runtime,
             _lock: lock,
         })
     }
@@ -194,6 +202,7 @@ impl Server {
         if tokio::time::timeout(self.timers.drain_timeout, self.tracker.wait()).await.is_err() {
             tracing::debug!("some connections did not finish before the drain timeout");
         }
+        self.file_runtime.shut_down().await;
 
         match (result, written) {
             (_, Err(error)) => Err(Error::Checkpoint(Box::new(error))),
@@ -219,6 +228,7 @@ struct Startup {
     masters: watch::Sender<Vec<String>>,
     handle: LoopHandle,
     stats: Arc<AgentStats>,
+    file_runtime: FileRuntime,
     tracker: TaskTracker,
     stop_external: CancellationToken,
     stop: CancellationToken,
@@ -248,7 +258,8 @@ impl Startup {
 
         let app =
             http::App::new(settings, handle.clone(), stats.clone(), tracker.clone(), stop_external.clone());
-        tracker.spawn(http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone()));
+        let serving = http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone());
+        tracker.spawn_on(serving, &self.file_runtime.handle);
         app
     }
 
@@ -398,6 +409,7 @@ impl Startup {
             journal,
             durable,
             containers,
+            file_runtime: self.file_runtime.handle.clone(),
             executors: streams.clone(),
             masters,
             stats: stats.clone(),

@@ -125,6 +125,11 @@ impl Agent {
         self.operations.iter()
     }
 
+    /// Returns whether the latest resources are durable, by which time their volumes have been created.
+    pub fn has_durable_resources(&self) -> bool {
+        self.resources_record <= self.durable_record
+    }
+
     pub fn is_registered(&self) -> bool {
         self.link.state == LinkState::Up
     }

@@ -222,26 +222,14 @@ impl Containerizer {
         running.kill(owner, KillRecord { grace_ms, exceeded: None });
     }
 
-    /// Destroys and creates persistent volumes. Destroying only renames; the contents are deleted in the background.
-    pub(crate) fn update_volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
-        let layout = &self.shared.settings.layout;
-        for name in destroy {
-            if let Err(error) = volumes::destroy(layout, name) {
-                tracing::warn!(role = name.role, id = name.id, %error, "failed to destroy a volume");
-            }
-        }
-
-        for name in create {
-            if let Err(error) = volumes::create(layout, name) {
-                tracing::warn!(role = name.role, id = name.id, %error, "failed to create a volume");
-            }
-        }
-
-        self.shared.volumes_changed.notify_one();
-        if !destroy.is_empty() {
-            let layout = layout.clone();
-            self.shared.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
-        }
+    /// Returns the blocking work that destroys and creates persistent volumes.
+    pub(crate) fn plan_volume_update(
+        &self,
+        destroy: Vec<VolumeName>,
+        create: Vec<VolumeName>,
+    ) -> impl FnOnce() + Send + Sync + use<> {
+        let shared = self.shared.clone();
+        move || shared.update_volumes(&destroy, &create)
     }
 
     /// Links volumes into the sandbox of a running executor and reports the outcome to the event loop.
@@ -269,6 +257,28 @@ impl Containerizer {
 }
 
 impl Shared {
+    /// Destroying only renames; the contents are deleted in the background. Blocking.
+    fn update_volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
+        let layout = &self.settings.layout;
+        for name in destroy {
+            if let Err(error) = volumes::destroy(layout, name) {
+                tracing::warn!(role = name.role, id = name.id, %error, "failed to destroy a volume");
+            }
+        }
+
+        for name in create {
+            if let Err(error) = volumes::create(layout, name) {
+                tracing::warn!(role = name.role, id = name.id, %error, "failed to create a volume");
+            }
+        }
+
+        self.volumes_changed.notify_one();
+        if !destroy.is_empty() {
+            let layout = layout.clone();
+            self.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
+        }
+    }
+
     fn remove(self: &Arc<Self>, container_id: String) {
         let shared = self.clone();
         self.tracker.spawn(async move {

@@ -2,10 +2,12 @@
 //! a later command that reuses the shim.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use nix::sys::signal::Signal;
+use tepui_std_ext::sync::lock;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -20,6 +22,16 @@ use crate::runtime_dir::records::{self, ExceededLimitRecord, KillRecord, StartRe
 use crate::runtime_dir::spec::ContainerSpec;
 use crate::shim::processes::{self, SHIM_EXIT_TIMEOUT, STOPPED_SHIM_EXIT_TIMEOUT};
 
+/// After this time the shim is signaled without its kill record, and uses the grace period of the launch.
+const KILL_RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The latest kill of a container. The threads that write it may start in any order.
+#[derive(Debug, Default)]
+struct LatestKill {
+    record: ArcSwapOption<KillRecord>,
+    write_lock: Mutex<()>,
+}
+
 /// A container whose shim is believed to be running.
 #[derive(Clone, Debug)]
 pub(crate) struct RunningContainer {
@@ -33,6 +45,7 @@ pub(crate) struct RunningContainer {
     /// Whether the container goes to the warm pool. Set once by the first caller, since clones are used on other
     /// threads.
     is_pooled: Arc<OnceLock<bool>>,
+    latest_kill: Arc<LatestKill>,
 }
 
 impl RunningContainer {
@@ -42,7 +55,15 @@ impl RunningContainer {
         exited: CancellationToken,
         tracker: TaskTracker,
     ) -> Self {
-        Self { dir, started, disk_bytes: None, exited, tracker, is_pooled: Arc::default() }
+        Self {
+            dir,
+            started,
+            disk_bytes: None,
+            exited,
+            tracker,
+            is_pooled: Arc::default(),
+            latest_kill: Arc::default(),
+        }
     }
 
     /// Claims the right to send a signal or a process into the container, which rules out reuse. Returns `false` if it
@@ -62,20 +83,20 @@ impl RunningContainer {
             return;
         }
 
-        // The record comes before the signal, because the shim reads the grace period when the signal arrives.
-        if let Err(error) = records::write_kill(&self.dir, kill) {
-            tracing::warn!(%owner, %error, "failed to write the kill record");
-        }
-        fail_point::hit("grace-told");
-
-        if processes::is_alive(self.started) {
-            processes::signal(self.started.pid, Signal::SIGTERM);
-        }
-        fail_point::hit("kill-told");
+        self.latest_kill.record.store(Some(Arc::new(kill)));
+        let delivery = self.tracker.spawn_blocking({
+            let container = self.clone();
+            let owner = owner.clone();
+            move || container.deliver_kill(&owner)
+        });
 
         let container = self.clone();
         let owner = owner.clone();
         let overdue = async move {
+            if tokio::time::timeout(KILL_RECORD_TIMEOUT, delivery).await.is_err() {
+                terminate_shim(container.started);
+            }
+
             tokio::time::sleep(
                 Duration::from_millis(kill.grace_ms).saturating_add(STOPPED_SHIM_EXIT_TIMEOUT),
             )
@@ -95,6 +116,23 @@ impl RunningContainer {
                 processes::signal(container.started.pid, Signal::SIGKILL);
             }
         });
+    }
+
+    /// Blocking.
+    fn deliver_kill(&self, owner: &ContainerOwner) {
+        let _turn = lock(&self.latest_kill.write_lock);
+        let Some(kill) = self.latest_kill.record.swap(None) else { return };
+
+        // The record comes before the signal, because the shim reads the grace period when the signal arrives.
+        if let Err(error) = records::write_kill(&self.dir, *kill)
+            && !self.exited.is_cancelled()
+        {
+            tracing::warn!(%owner, %error, "failed to write the kill record");
+        }
+        fail_point::hit("grace-told");
+
+        terminate_shim(self.started);
+        fail_point::hit("kill-told");
     }
 
     /// Returns the ports on which the container and its nested containers listen. Blocking.
@@ -140,5 +178,11 @@ impl RunningContainer {
             });
             self.kill(owner, KillRecord { grace_ms: 0, exceeded });
         }
+    }
+}
+
+fn terminate_shim(shim: StartRecord) {
+    if processes::is_alive(shim) {
+        processes::signal(shim.pid, Signal::SIGTERM);
     }
 }

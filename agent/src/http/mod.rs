@@ -52,6 +52,7 @@ use self::route::Route;
 use crate::LogLevelSetter;
 use crate::containerizer::{NestedContainers, UsageSampler};
 use crate::layout::Layout;
+use crate::master_link::PADDING_HEADER;
 use crate::runtime::{AgentStats, LoopHandle};
 use crate::security::Security;
 
@@ -175,7 +176,7 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     let request = Request::from_parts(head, body);
 
     match route {
-        Route::Health => return Ok(response::empty(StatusCode::OK)),
+        Route::Health => return Ok(report_health(request.headers())),
         Route::Version => return Ok(legacy::version(app, &query)),
         _ if !app.stats.is_recovered() => return Err(error::recovering()),
         _ => {}
@@ -201,6 +202,15 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
         Route::Toggle => process::toggle(app, &caller, &query).await,
         Route::Help => process::help(&path),
     }
+}
+
+/// Repeats the padding of another agent's probe, so that it tests both directions.
+fn report_health(headers: &HeaderMap) -> Response {
+    let mut response = response::empty(StatusCode::OK);
+    if let Some(padding) = headers.get(PADDING_HEADER) {
+        response.headers_mut().insert(PADDING_HEADER, padding.clone());
+    }
+    response
 }
 
 /// Returns a JSON response, or JSONP if the query names a callback.

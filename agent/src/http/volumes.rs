@@ -62,7 +62,11 @@ pub(super) async fn handle(
         export(app, admit(app, caller, query).await?).await
     } else if request.method() == Method::PUT {
         let upload = Upload::start(app, request.into_body());
-        import(app, admit(app, caller, query).await?, upload).await
+        let transfer = admit(app, caller, query).await?;
+        if app.handle.query(Agent::has_durable_resources).await != Some(true) {
+            return Err(HttpError::unavailable("the agent has not created its latest volumes yet"));
+        }
+        import(app, transfer, upload).await
     } else {
         Err(error::method_not_allowed("GET, PUT"))
     }

@@ -55,6 +55,17 @@ pub(crate) struct LeaderView {
     pub(crate) leader: Option<Leader>,
     /// Number of masters with an open stream.
     pub(crate) open_streams: usize,
+    /// Absent if no leader is known, or if it serves no checks.
+    pub(crate) check_target: Option<CheckTarget>,
+    /// The other masters that serve checks.
+    pub(crate) standbys: Vec<String>,
+}
+
+/// The leader by its own claim or, if that has not arrived, by a standby's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CheckTarget {
+    pub(crate) address: String,
+    pub(crate) interval: Duration,
 }
 
 /// A master's address and an update from it, or `None` when its stream ends.
@@ -174,14 +185,24 @@ impl LeaderDetector {
         let latest =
             self.watchers.iter().filter_map(|(address, watcher)| Some((address, watcher.latest.as_ref()?)));
         let open_streams = latest.clone().count();
-        let leading = latest.filter(|(_, update)| update.serving()).max_by_key(|(_, update)| update.epoch());
+        let leading =
+            latest.clone().filter(|(_, update)| update.serving()).max_by_key(|(_, update)| update.epoch());
 
         let leader = leading.map(|(address, update)| Leader {
             address: address.clone(),
             epoch: update.epoch(),
             reconnect_spread: Duration::from_millis(update.spread_ms().into()),
         });
-        let view = LeaderView { leader, open_streams };
+
+        let following = latest.filter(|(_, update)| !update.serving() && update.check_interval_ms.is_some());
+        let named = following.clone().find_map(|(_, update)| Some((update.leader.as_ref()?, update)));
+        let check_target = leading.or(named).and_then(|(address, update)| {
+            let interval = Duration::from_millis(update.check_interval_ms?.into());
+            Some(CheckTarget { address: address.clone(), interval })
+        });
+        let standbys = following.map(|(address, _)| address.clone()).collect();
+
+        let view = LeaderView { leader, open_streams, check_target, standbys };
         self.view.send_if_modified(|current| {
             let changed = *current != view;
             *current = view;

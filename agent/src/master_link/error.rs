@@ -44,6 +44,8 @@ pub(super) enum LinkError {
     Policy(SecurityError),
     #[error("the agent has received a certificate and reconnects with TLS")]
     SwitchingToTls,
+    #[error("the leader responds again, but not on this connection")]
+    StaleConnection,
     #[error("the agent left the master")]
     AgentLeft,
     #[error("the agent is stopping")]
@@ -51,6 +53,15 @@ pub(super) enum LinkError {
 }
 
 impl LinkError {
+    /// Returns whether the connection may be dead, or waiting for TCP's next retransmission, without being closed.
+    pub(super) fn is_silence(&self) -> bool {
+        match self {
+            Self::Timeout(_) | Self::AgentLeft => true,
+            Self::BeforeFirstEvent(cause) => cause.is_silence(),
+            _ => false,
+        }
+    }
+
     /// Returns whether the master denied access or the address is not its API, which retrying will not fix.
     pub(super) fn is_permanent(&self) -> bool {
         match self {

@@ -9,6 +9,7 @@
 //! whether to stay with a master, and leaves by closing the call queue.
 
 mod candidates;
+mod checks;
 mod detector;
 mod error;
 mod session;
@@ -23,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::candidates::MasterCandidates;
 pub(crate) use self::candidates::{address_of, prefer_reachable};
+pub(crate) use self::checks::PADDING_HEADER;
+use self::checks::{CheckSignals, LinkChecks};
 use self::detector::{Leader, LeaderDetector, LeaderView};
 use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
@@ -45,6 +48,7 @@ pub(crate) struct MasterLink {
     handle: LoopHandle,
     stats: Arc<AgentStats>,
     max_tasks: usize,
+    signals: Arc<CheckSignals>,
 }
 
 impl MasterLink {
@@ -76,6 +80,7 @@ impl MasterLink {
             handle,
             stats,
             max_tasks,
+            signals: Arc::default(),
         })
     }
 
@@ -109,7 +114,17 @@ impl MasterLink {
             }
         };
 
+        let checks = LinkChecks {
+            security: self.security.clone(),
+            secret: self.secret.clone(),
+            handle: self.handle.clone(),
+            stats: self.stats.clone(),
+            view: view.clone(),
+            signals: self.signals.clone(),
+        };
+
         tokio::select! {
+            () = checks.run() => {}
             () = detector.run(stop.clone()) => {}
             () = follow => {}
             () = reconnect => {}
@@ -142,12 +157,20 @@ impl MasterLink {
                 view: view.clone(),
                 epoch: AtomicU64::new(0),
                 max_batch_calls: AtomicU32::new(0),
+                signals: &self.signals,
+                ping_interval: watch::Sender::new(self.timers.register_timeout),
             };
             let address = self.candidates.current().to_owned();
             let outcome = tokio::select! {
                 outcome = session.run(&mut self.candidates) => outcome,
                 () = stop.cancelled() => return,
             };
+
+            if let SessionOutcome::Served { error, .. } | SessionOutcome::Failed { error } = &outcome
+                && error.is_silence()
+            {
+                self.security.reconnect();
+            }
 
             // An agent that is always pointed to the leader never wraps around its list, so back off in this case too.
             let leader_rejected = matches!(outcome, SessionOutcome::Failed { .. })
@@ -190,7 +213,7 @@ impl MasterLink {
 async fn wait_before_retry(view: &mut watch::Receiver<LeaderView>, seen_epoch: u64, backoff: Duration) {
     let is_new = |leader: &Leader| leader.epoch > seen_epoch;
     let backoff = match &*view.borrow() {
-        LeaderView { leader: None, open_streams } if *open_streams > 0 => {
+        LeaderView { leader: None, open_streams, .. } if *open_streams > 0 => {
             LEADERLESS_RETRY_INTERVAL.max(backoff)
         }
         _ => backoff,
@@ -240,7 +263,7 @@ mod tests {
 
     fn view_with_leader(epoch: u64) -> LeaderView {
         let leader = Leader { address: "a:1".to_owned(), epoch, reconnect_spread: Duration::ZERO };
-        LeaderView { leader: Some(leader), open_streams: 1 }
+        LeaderView { leader: Some(leader), open_streams: 1, ..LeaderView::default() }
     }
 
     #[tokio::test]
@@ -250,7 +273,7 @@ mod tests {
         view.mark_unchanged();
         let both = async {
             tokio::join!(wait_before_retry(&mut view, 4, hour), async {
-                sender.send_replace(LeaderView { leader: None, open_streams: 1 });
+                sender.send_replace(LeaderView { leader: None, open_streams: 1, ..LeaderView::default() });
                 tokio::task::yield_now().await;
                 sender.send_replace(view_with_leader(5));
             })

@@ -17,6 +17,7 @@ use tepui_std_ext::clock::{RoundTrip, SKEW_HEADER, TIME_HEADER, host_skew_ms, up
 use tokio::sync::{mpsc, watch};
 
 use super::candidates::{MasterCandidates, address_of};
+use super::checks::CheckSignals;
 use super::detector::{Leader, LeaderView};
 use super::error::LinkError;
 use crate::Secret;
@@ -38,6 +39,8 @@ const MAX_REDIRECTS: usize = 4;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// After this long, a pending registration is abandoned if another master is known to be the leader.
 const OPEN_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How late a ping may be after an outage.
+const PING_MARGIN: Duration = Duration::from_secs(2);
 /// Maximum length of a rejection's text that is kept.
 const MAX_REASON_CHARS: usize = 300;
 
@@ -56,6 +59,9 @@ pub(super) struct Session<'a> {
     pub(super) epoch: std::sync::atomic::AtomicU64,
     /// Maximum number of calls that the master accepts per request; 0 until it has reported one.
     pub(super) max_batch_calls: std::sync::atomic::AtomicU32,
+    pub(super) signals: &'a CheckSignals,
+    /// The master's ping interval. All data of the stream marks it as changed.
+    pub(super) ping_interval: watch::Sender<Duration>,
 }
 
 /// How a session ended.
@@ -90,6 +96,7 @@ impl Session<'_> {
         let is_plain = !self.security.client().is_tls;
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
+            () = self.signals.recovered.notified() => Err(LinkError::StaleConnection),
             leader = self.wait_for_new_leader_delayed(&address) => Err(LinkError::NewLeader { address: leader }),
         };
 
@@ -100,6 +107,7 @@ impl Session<'_> {
                 let error = tokio::select! {
                     error = self.serve(stream, &mut calls) => error,
                     () = self.wait_for_certificate(), if is_plain => LinkError::SwitchingToTls,
+                    () = self.wait_until_stale() => LinkError::StaleConnection,
                     leader = self.wait_for_new_leader(&address) => LinkError::NewLeader { address: leader },
                 };
                 self.stats.set_master(None);
@@ -114,6 +122,20 @@ impl Session<'_> {
 
         self.handle.send_link_event(self.attempt, LinkEvent::Closed).await;
         outcome
+    }
+
+    /// Returns if the stream stays silent after an outage. One that resumes is kept, because a disconnection ends the
+    /// tasks of frameworks without checkpointing.
+    async fn wait_until_stale(&self) {
+        loop {
+            self.signals.recovered.notified().await;
+
+            let mut activity = self.ping_interval.subscribe();
+            let limit = activity.borrow().saturating_add(PING_MARGIN);
+            if tokio::time::timeout(limit, activity.changed()).await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn wait_for_certificate(&self) {
@@ -198,6 +220,7 @@ impl Session<'_> {
                 Ok(None) => return LinkError::StreamClosed,
                 Err(error) => return LinkError::Read(error),
             }
+            self.ping_interval.send_modify(|_| {});
 
             loop {
                 let record = match decoder.next_record() {
@@ -213,6 +236,10 @@ impl Session<'_> {
                 self.epoch.fetch_max(event.epoch(), Ordering::Relaxed);
                 if let Some(registered) = &event.registered {
                     self.max_batch_calls.store(registered.calls_together(), Ordering::Relaxed);
+                    self.ping_interval.send_replace(Duration::from_millis(registered.ping_interval_ms()));
+                }
+                if let Some(request) = &event.probe {
+                    self.signals.request_probes(request.clone());
                 }
                 if !self.handle.send_link_event(self.attempt, LinkEvent::Received(Box::new(event))).await {
                     return LinkError::AgentStopping;
@@ -306,7 +333,9 @@ impl Session<'_> {
 
         // No task may start before the leader's policy is in effect. Later changes are applied in the background.
         if self.security.observe(address, &response) && stream_id.is_none() {
-            match Box::pin(self.security.refresh_policy()).await {
+            // The policy takes effect before it is stored, so the next attempt does not wait for a hung disk.
+            let refreshed = tokio::time::timeout(timeout, Box::pin(self.security.refresh_policy())).await;
+            match refreshed.map_err(|_| LinkError::Timeout(timeout))? {
                 Ok(()) | Err(SecurityError::Store(_)) => {}
                 Err(error) => return Err(LinkError::Policy(error)),
             }

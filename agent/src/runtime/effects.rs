@@ -17,6 +17,11 @@ impl EventLoop {
     pub(super) fn perform(&mut self, effect: Effect) {
         self.stats.record_effect(&effect);
 
+        // The tasks of the containerizer may block on the disk. A kill must not wait behind them.
+        let is_kill = matches!(effect, Effect::Kill { .. } | Effect::KillExecutor { .. });
+        let file_runtime = self.file_runtime.clone();
+        let _entered = (!is_kill).then(|| file_runtime.enter());
+
         match effect {
             Effect::Checkpoint { id, record } => self.journal.buffer(id, record),
             Effect::Send(call) => {
@@ -45,7 +50,9 @@ impl EventLoop {
                 fail_point::hit("kill-begins");
                 self.containers.kill(&ContainerOwner::Task(task), grace_ms);
             }
-            Effect::Volumes { destroy, create } => self.containers.update_volumes(&destroy, &create),
+            Effect::Volumes { destroy, create } => {
+                self.journal.prepare(self.containers.plan_volume_update(destroy, create))
+            }
             Effect::LaunchExecutor(launch) => {
                 fail_point::hit("executor-begins");
                 self.containers.launch(*launch);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tepui_agent_core::{Agent, Effect, Input};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +29,7 @@ pub(crate) struct EventLoopParts {
     pub(crate) journal: Journal,
     pub(crate) durable: watch::Receiver<u64>,
     pub(crate) containers: Containerizer,
+    pub(crate) file_runtime: Handle,
     pub(crate) stats: Arc<AgentStats>,
     pub(crate) executors: ExecutorStreams,
     /// Master addresses as last reported by a master.
@@ -39,6 +41,7 @@ pub(crate) struct EventLoop {
     pub(super) agent: Agent,
     pub(super) journal: Journal,
     pub(super) containers: Containerizer,
+    pub(super) file_runtime: Handle,
     pub(super) stats: Arc<AgentStats>,
     pub(super) executors: ExecutorStreams,
     pub(super) masters: watch::Sender<Vec<String>>,
@@ -61,12 +64,23 @@ pub(crate) struct EventLoop {
 
 impl EventLoop {
     pub(crate) fn new(parts: EventLoopParts) -> Self {
-        let EventLoopParts { agent, messages, journal, durable, containers, executors, masters, stats, stop } =
-            parts;
+        let EventLoopParts {
+            agent,
+            messages,
+            journal,
+            durable,
+            containers,
+            file_runtime,
+            executors,
+            masters,
+            stats,
+            stop,
+        } = parts;
         Self {
             agent,
             journal,
             containers,
+            file_runtime,
             stats,
             executors,
             masters,
@@ -90,7 +104,7 @@ impl EventLoop {
     /// The checkpoint can no longer be written.
     pub(crate) async fn run(mut self, initial: Vec<Input>) -> Result<Option<String>, Error> {
         for input in initial {
-            self.handle(input).await?;
+            self.handle(input)?;
         }
         fail_point::hit("recovery-handled");
         self.stats.set_recovered();
@@ -108,22 +122,22 @@ impl EventLoop {
                 changed = self.durable.changed() => {
                     changed.map_err(|_| Error::ComponentStopped("journal"))?;
                     let id = *self.durable.borrow_and_update();
-                    self.handle(Input::Checkpointed { id }).await?;
+                    self.handle(Input::Checkpointed { id })?;
                 }
                 message = self.messages.recv() => match message {
-                    Some(message) => self.on_message(message).await?,
+                    Some(message) => self.on_message(message)?,
                     None => return Ok(None),
                 },
                 () = self.stats.disk.changed.notified() => {
                     // The link adds the fault to every request, so any call reports it.
                     if let Some(call) = self.agent.build_pong() {
                         self.perform(Effect::Send(Box::new(call)));
-                        self.handle(Input::Tick).await?;
+                        self.handle(Input::Tick)?;
                     }
                 }
                 () = wake => {
                     self.wake_at = None;
-                    self.handle(Input::Tick).await?;
+                    self.handle(Input::Tick)?;
                 }
             }
         }
@@ -131,11 +145,11 @@ impl EventLoop {
         Ok(self.shutdown_message)
     }
 
-    async fn on_message(&mut self, message: LoopMessage) -> Result<(), Error> {
+    fn on_message(&mut self, message: LoopMessage) -> Result<(), Error> {
         match message {
             LoopMessage::Input(input) => {
                 fail_point::hit_for_input(&input);
-                self.handle(input).await
+                self.handle(input)
             }
             LoopMessage::Query(query) => {
                 query(&self.agent);
@@ -145,28 +159,28 @@ impl EventLoop {
                 self.attempt = attempt;
                 self.calls = Some(calls);
                 fail_point::hit("master-reached");
-                self.handle(Input::LinkUp).await
+                self.handle(Input::LinkUp)
             }
             // The attempt has been abandoned or superseded.
             LoopMessage::Link { attempt, .. } if attempt != self.attempt || self.calls.is_none() => Ok(()),
             LoopMessage::Link { event: LinkEvent::Received(event), .. } => {
                 fail_point::hit_for_event(&event);
-                self.handle(Input::MasterEvent(event)).await
+                self.handle(Input::MasterEvent(event))
             }
             LoopMessage::Link { event: LinkEvent::CallAccepted(call), .. } => {
-                self.handle(Input::CallAccepted(call)).await
+                self.handle(Input::CallAccepted(call))
             }
             LoopMessage::Link { event: LinkEvent::ReregisterRejected, .. } => {
-                self.handle(Input::ReregisterRejected).await
+                self.handle(Input::ReregisterRejected)
             }
             LoopMessage::Link { event: LinkEvent::Closed, .. } => {
                 self.calls = None;
-                self.handle(Input::LinkDown).await
+                self.handle(Input::LinkDown)
             }
         }
     }
 
-    async fn handle(&mut self, input: Input) -> Result<(), Error> {
+    fn handle(&mut self, input: Input) -> Result<(), Error> {
         let mut next = Some(input);
         while let Some(input) = next.take() {
             self.stats.record_input(&input);
@@ -176,7 +190,7 @@ impl EventLoop {
             for effect in effects {
                 self.perform(effect);
             }
-            if !self.journal.submit().await {
+            if !self.journal.submit() {
                 return Err(Error::ComponentStopped("journal"));
             }
 

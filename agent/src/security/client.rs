@@ -6,7 +6,7 @@ use reqwest::header::{CONTENT_TYPE, LOCATION};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use tepui_proto::text::{escape_control, truncate};
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
-use tepui_tls::{Tls, TlsError};
+use tepui_tls::{Alpn, Expect, Tls, TlsError};
 
 use super::Security;
 use crate::Secret;
@@ -69,6 +69,16 @@ impl MasterClient {
             .http2_initial_stream_window_size(WINDOW_BYTES)
             .http2_initial_connection_window_size(2 * WINDOW_BYTES)
             .tcp_nodelay(true)
+            .redirect(reqwest::redirect::Policy::none())
+            .build()?;
+        Ok(Self { http, is_tls })
+    }
+
+    /// Returns a pool with a connection for each concurrent request.
+    pub(crate) fn for_checks(tls: &Tls, is_tls: bool) -> reqwest::Result<Self> {
+        let tls = TlsPolicy::Cluster(tls, Expect::Master, Alpn::Http1);
+        let http = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT))
+            .http1_only()
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
         Ok(Self { http, is_tls })

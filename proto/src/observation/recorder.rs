@@ -140,7 +140,13 @@ impl Recorder {
         waits.sort_by_key(|wait| Reverse(wait.waited_ms()));
         waits.truncate(MAX_TARGETS);
 
-        Observation { waits, reached, steps: table.steps, step_timeout_ms: table.step_timeout_ms }
+        Observation {
+            waits,
+            reached,
+            steps: table.steps,
+            step_timeout_ms: table.step_timeout_ms,
+            slow_sync_ms: None,
+        }
     }
 }
 

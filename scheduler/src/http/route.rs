@@ -87,6 +87,7 @@ pub(crate) enum Route {
     DnsZone,
     /// Whether a WAL directory is obsolete, for agents.
     WalDirectory,
+    AgentCheck,
 }
 
 impl Route {
@@ -136,6 +137,7 @@ impl Route {
             | Route::Artifacts
             | Route::SecretRelease
             | Route::DnsZone
+            | Route::AgentCheck
             | Route::WalDirectory
             | Route::ApiDescription
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
@@ -262,6 +264,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/assets/modules", Tail::Any, Route::Asset(Asset::Module)),
     ("tepui/v1/actions", Tail::None, Route::Actions),
     ("tepui/v1/agent", Tail::None, Route::AgentLink),
+    ("tepui/v1/agent-check", Tail::None, Route::AgentCheck),
     ("tepui/v1/artifacts", Tail::Any, Route::Artifacts),
     ("tepui/v1/auth/artifact-token", Tail::None, Route::Auth(AuthEndpoint::ArtifactToken)),
     ("tepui/v1/auth/can-i", Tail::None, Route::Auth(AuthEndpoint::CanI)),

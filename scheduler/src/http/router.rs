@@ -161,6 +161,7 @@ async fn handle(
         Route::Security(endpoint) => Box::pin(security::api::handle(app, endpoint, request)).await,
         Route::Secrets => Box::pin(secrets::handle(app, request, caller)).await,
         Route::SecretRelease => Box::pin(secrets::release(app, request)).await,
+        Route::AgentCheck => Box::pin(agent_link::check::handle(app, request)).await,
         Route::WalDirectory => agent_link::wal_directory::handle(app, &request),
         Route::DnsZone => Box::pin(crate::dns::handle(app, request)).await,
         Route::Asset(asset) => Ok(dashboard::serve_asset(asset, request.uri().path(), request.headers())),

@@ -317,6 +317,9 @@ impl EventLoop {
                 let _ = reply.send(());
             }
             Message::Masters(masters) => self.handle_input(Input::Masters(masters)),
+            Message::Observed(observer, observation) if is_serving => {
+                self.handle_input(Input::Observed { observer, observation: *observation });
+            }
             request if is_serving => {
                 self.parts.runner.member = request.member();
                 self.on_request(request);
@@ -388,6 +391,7 @@ impl EventLoop {
             | Message::Whitelist(_)
             | Message::Acls(_)
             | Message::Masters(_)
+            | Message::Observed(..)
             | Message::Barrier(_)
             | Message::Calls { .. } => return,
         };

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tepui_proto::MediaType;
+use tepui_proto::observation::Observation;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
+use tepui_scheduler_core::judge::Observer;
 use tepui_scheduler_core::registry::{ChangeSecurity, ConsistencyCheck};
 use tepui_scheduler_core::{Operation, OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
@@ -112,6 +114,8 @@ pub(crate) enum Message {
     ConsistencyCheck(ConsistencyCheck),
     /// `host:port` of all masters.
     Masters(Vec<String>),
+    /// A report of waits, for the judge.
+    Observed(Observer, Box<Observation>),
     /// Stop accepting work: the process is about to exit.
     Drain,
     /// Asks for a reply once all earlier messages have been handled.
@@ -348,6 +352,15 @@ impl EventLoopHandle {
     /// Reports the current list of masters.
     pub(crate) async fn set_masters(&self, masters: Vec<String>) -> Result<(), Unavailable> {
         self.messages.send(Message::Masters(masters)).await.map_err(|_| Unavailable)
+    }
+
+    /// Passes a report of waits to the judge.
+    pub(crate) async fn observe(
+        &self,
+        observer: Observer,
+        observation: Observation,
+    ) -> Result<(), Unavailable> {
+        self.messages.send(Message::Observed(observer, Box::new(observation))).await.map_err(|_| Unavailable)
     }
 
     /// Returns the numbers of pending agent messages and of other queued requests.

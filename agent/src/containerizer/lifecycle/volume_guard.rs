@@ -181,6 +181,10 @@ impl VolumeGuard {
     }
 
     async fn find_missing(&self) -> Option<Vec<VolumeName>> {
+        if !self.shared.handle.query(|agent| agent.has_durable_resources()).await? {
+            return Some(self.missing.clone());
+        }
+
         let layout = self.shared.settings.layout.clone();
         let names: Vec<VolumeName> = self.volumes.keys().cloned().collect();
         let is_missing = move |name: &VolumeName| {

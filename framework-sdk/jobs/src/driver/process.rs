@@ -32,7 +32,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(3600);
 pub async fn run() -> anyhow::Result<()> {
     let environment = DriverEnvironment::from_env()?;
     let client = Client::new(environment.masters.clone())?;
-    let lease = Lease::new(client.clone(), &environment.name, environment.generation, &environment.token);
+    // It has its own connections, so that it can report a write that is stuck.
+    let lease = Lease::from_environment(&environment)?;
 
     let replaced = async {
         loop {

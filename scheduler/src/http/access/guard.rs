@@ -61,6 +61,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::AgentLink
         | Route::SecretRelease
         | Route::DnsZone
+        | Route::AgentCheck
         | Route::WalDirectory
         | Route::Auth(AuthEndpoint::Review | AuthEndpoint::ArtifactToken) => Guard::Server,
         Route::Security(endpoint) if endpoint.is_open() => Guard::Server,

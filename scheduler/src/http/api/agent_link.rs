@@ -3,6 +3,7 @@
 //!
 //! Checks the agent's certificate or the cluster secret. The core validates and handles the calls.
 
+pub(crate) mod check;
 pub(crate) mod wal_directory;
 
 use std::time::Duration;

@@ -86,9 +86,10 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
 /// Returns whether the request is another master's repair. Until mode `strict`, the cluster secret suffices.
 pub(crate) fn is_from_master(app: &App, registry: &Registry, request: &Request) -> bool {
     let is_read = request.method() == Method::GET || get_subpath(request.uri()).is_empty();
-    if !is_read {
-        return false;
-    }
+    is_read && has_master_credentials(app, registry, request)
+}
+
+pub(crate) fn has_master_credentials(app: &App, registry: &Registry, request: &Request) -> bool {
     let Some(token) = request.headers().get(PEER_HEADER) else { return false };
 
     let host = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.host.as_ref());

@@ -31,6 +31,7 @@ use super::unknown::Warnings;
 use crate::http::App;
 use crate::http::access::endpoints::AuthEndpoint;
 use crate::http::access::{Caller, client_address};
+use crate::http::api::agent_link::check::CheckRelay;
 use crate::http::route::Route;
 use crate::runtime::role::Role;
 
@@ -60,6 +61,7 @@ pub(crate) struct Forwarder {
     calls: Arc<Semaphore>,
     /// Separate, so that waiting reads cannot keep out a change or the renewal of a lease.
     long_polls: Arc<Semaphore>,
+    pub(crate) checks: CheckRelay,
 }
 
 impl Default for Forwarder {
@@ -68,6 +70,7 @@ impl Default for Forwarder {
             client: OnceLock::new(),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
+            checks: CheckRelay::default(),
         }
     }
 }
@@ -241,7 +244,7 @@ pub(crate) async fn send(
     Ok(response)
 }
 
-fn get_client(app: &App) -> Result<&reqwest::Client, HttpError> {
+pub(crate) fn get_client(app: &App) -> Result<&reqwest::Client, HttpError> {
     let client = app.forwarder.client.get_or_init(|| {
         let tls = TlsPolicy::Cluster(app.security.tls(), Expect::Master, Alpn::Http1);
         let builder = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT));

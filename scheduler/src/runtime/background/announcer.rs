@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const AGENTS_PER_MS: usize = 20;
 /// Upper bound of the reconnect spread.
 const MAX_SPREAD_MS: usize = 2_000;
+/// Limit on the routine link checks of all agents together.
+const MAX_CHECKS_PER_SECOND: usize = 100;
 
 /// A leader update, pre-encoded in every format in which it is sent.
 #[derive(Debug)]
@@ -151,6 +153,11 @@ impl LeaderAnnouncer {
         let masters: BTreeSet<String> = addresses.filter(|address| !address.is_empty()).collect();
         let masters = masters.into_iter().collect();
 
+        // Rounded, so that not every new agent causes an update.
+        let agents = self.applied_state.latest().registry.agents.len();
+        let check_seconds = agents.div_ceil(MAX_CHECKS_PER_SECOND).next_power_of_two();
+        let check_interval_ms = u32::try_from(check_seconds * 1000).ok();
+
         match role {
             Role::Serving { .. } => News {
                 leader: Some(self.api_address.clone()),
@@ -160,8 +167,9 @@ impl LeaderAnnouncer {
                 // Rounded, so that not every new agent causes an update.
                 spread_ms: u32::try_from(self.spread_ms().next_multiple_of(50)).ok(),
                 calls_together: Some(MAX_BATCH_CALLS),
+                check_interval_ms,
             },
-            Role::Following { leader } => News { leader, masters, ..News::default() },
+            Role::Following { leader } => News { leader, masters, check_interval_ms, ..News::default() },
             Role::Recovering | Role::Draining => News { masters, ..News::default() },
         }
     }

@@ -1,0 +1,86 @@
+//! HTTP client of the link checks. It uses HTTP/1, where a request that times out takes its connection with it.
+
+use std::error::Error;
+use std::io;
+use std::time::Duration;
+
+use prost::Message;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Method, RequestBuilder, StatusCode};
+use tepui_proto::MediaType;
+use tepui_proto::observation::Cause;
+use tepui_proto::tepui::agent_link::Check;
+use tepui_tls::resolver;
+use tokio::sync::watch;
+
+use super::LinkChecks;
+use crate::security::{MasterClient, Security};
+
+const PATH: &str = "/tepui/v1/agent-check";
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection pool that is replaced along with that of the link, as after a new certificate.
+pub(super) struct CheckPool<'a> {
+    security: &'a Security,
+    link: watch::Receiver<MasterClient>,
+    own: Option<MasterClient>,
+}
+
+impl<'a> CheckPool<'a> {
+    pub(super) fn new(security: &'a Security) -> Self {
+        Self { security, link: security.watch_client(), own: None }
+    }
+
+    pub(super) fn client(&mut self) -> MasterClient {
+        let link = self.link.borrow_and_update();
+        if self.own.is_none() || link.has_changed() {
+            self.own = MasterClient::for_checks(self.security.tls(), link.is_tls).ok();
+        }
+        self.own.clone().unwrap_or_else(|| link.clone())
+    }
+
+    pub(super) fn close(&mut self) {
+        self.own = None;
+    }
+}
+
+impl LinkChecks {
+    pub(super) async fn post(
+        &self,
+        client: MasterClient,
+        master: &str,
+        check: &Check,
+    ) -> reqwest::Result<StatusCode> {
+        let secret = if client.is_tls { None } else { self.secret.as_ref() };
+        let request = client.request(Method::POST, master, PATH, secret);
+        exchange(request.header(CONTENT_TYPE, MediaType::Protobuf.as_str()).body(check.encode_to_vec())).await
+    }
+}
+
+/// Sends a request, and waits for the whole response.
+pub(super) async fn exchange(request: RequestBuilder) -> reqwest::Result<StatusCode> {
+    let mut response = request.timeout(TIMEOUT).send().await?;
+    while response.chunk().await?.is_some() {}
+    Ok(response.status())
+}
+
+/// Returns why a host was not reached, or `None` if it was. A rejection shows that the path works.
+pub(super) fn find_cause(address: &str, result: reqwest::Result<StatusCode>) -> Option<Cause> {
+    let error = result.err()?;
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let is_refused = causes.any(|cause| {
+        cause
+            .downcast_ref::<io::Error>()
+            .is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
+    });
+
+    if tepui_tls::is_certificate_error(&error) {
+        None
+    } else if is_refused {
+        Some(Cause::Port)
+    } else if resolver::find_error(address).is_some() {
+        Some(Cause::Name)
+    } else {
+        Some(Cause::Link)
+    }
+}
