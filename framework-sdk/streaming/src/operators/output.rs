@@ -110,8 +110,12 @@ impl OutputOperators {
 
         let sorter = job.order.as_ref().map(|order| Sorter::new(order, &outputs, &precise_names));
         let rounded = outputs.iter().enumerate().filter(|(_, column)| column.kind.is_decimal());
+        let floats = texts.select.iter().enumerate().filter(|(_, (column, _))| column.kind == Type::Float);
+        let floats =
+            floats.map(|(index, (column, text))| (index, column.name.clone(), scope.parse_term(text)));
         let rounded = rounded
             .filter_map(|(index, column)| parse_rounded(column).map(|(name, exact)| (index, name, exact)))
+            .chain(floats)
             .collect();
         let zeroed = ZeroedColumns::default();
         Self { columns, having, top, precise_rank, filter, select, sorter, precise_keys, rounded, zeroed }
@@ -280,7 +284,7 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
         };
 
         for (index, name, exact) in &operators.rounded {
-            if row[*index].is_decimal_zero() && exact.is_nonzero(group) {
+            if row[*index].is_fractional_zero() && exact.is_nonzero(group) {
                 operators.zeroed.add(name);
             }
         }

@@ -171,7 +171,7 @@ fn run_steps(
                     Form::MatchKey => term.evaluate(row).map(|value| value.to_match_key().into_owned()),
                 };
                 let value = value.map_err(|error| OperatorError::Map { column: name.clone(), error })?;
-                if value.is_decimal_zero() && term.is_nonzero(row) {
+                if value.is_fractional_zero() && term.is_nonzero(row) {
                     zeroed.add(name);
                 }
                 set(row, *to, value);

@@ -106,6 +106,12 @@ impl Value {
         matches!(self, Self::Decimal(0) | Self::ScaledDecimal { units: 0, .. })
     }
 
+    /// Returns whether this is a decimal or float 0, which may stand for a number that was too small.
+    #[inline]
+    pub(crate) fn is_fractional_zero(&self) -> bool {
+        self.is_decimal_zero() || matches!(self, Self::Float(float) if float.get() == 0.0)
+    }
+
     /// Returns the floor of an exact number, and the rest with the most places. A common scale could overflow.
     pub(super) fn split_at_point(&self) -> Option<(i128, i128)> {
         let (units, places) = match self {

@@ -52,7 +52,10 @@ impl<'a> Datum<'a> {
     }
 
     pub(super) fn is_nonzero(&self) -> bool {
-        self.to_exact().is_some_and(|number| number.sign() != 0)
+        match self.as_value() {
+            Some(float @ Value::Float(_)) => !float.is_fractional_zero(),
+            _ => self.to_exact().is_some_and(|number| number.sign() != 0),
+        }
     }
 
     pub(super) fn is_float(&self) -> bool {

@@ -150,7 +150,7 @@ impl Term {
         })
     }
 
-    /// Returns whether a decimal differs from 0 before it is rounded to its column.
+    /// Returns whether a number differs from 0 before it underflows, or is rounded to its column.
     pub(crate) fn is_nonzero(&self, row: &[Value]) -> bool {
         let number = match self {
             // These round at once.
@@ -170,13 +170,27 @@ impl Term {
                         arguments.iter().find(|term| term.compute(row).is_ok_and(|value| !value.is_null()));
                     return chosen.is_some_and(|term| term.is_nonzero(row));
                 }
+                ScalarFunction::Builtin(builtin) => match builtin.name() {
+                    "exp" => return true,
+                    "abs" | "power" => return arguments[0].is_nonzero(row),
+                    _ => self.compute(row),
+                },
                 _ => self.compute(row),
             },
+            Self::Case { operand, branches, otherwise } => {
+                return choose_branch(operand, branches, otherwise, row)
+                    .is_ok_and(|term| term.is_nonzero(row));
+            }
+            Self::Exact { function: Arithmetic::Add | Arithmetic::Subtract, left, right, .. }
+                if left.is_nonzero(row) != right.is_nonzero(row) =>
+            {
+                return true;
+            }
             Self::Exact {
                 function: Arithmetic::Multiply | Arithmetic::Divide,
                 left,
                 right,
-                kind: Type::Decimal,
+                kind: Type::Decimal | Type::Float,
             } => {
                 return left.is_nonzero(row) && right.is_nonzero(row);
             }
@@ -214,13 +228,7 @@ impl Term {
             Self::Predicate(expr) => Ok(expr.evaluate(row)?.map_or(Value::Null, Value::Bool).into()),
             Self::Call { function, arguments } => function.evaluate(arguments, row),
             Self::Case { operand, branches, otherwise } => {
-                let operand = operand.compute(row)?;
-                for (when, then) in branches {
-                    if Operator::Equal.apply(&operand, &when.compute(row)?) == Some(true) {
-                        return then.compute(row);
-                    }
-                }
-                otherwise.compute(row)
+                choose_branch(operand, branches, otherwise, row)?.compute(row)
             }
             Self::Number(number) => Ok(Datum::Exact(number.value.clone(), Type::Decimal)),
             Self::Carried(index) => match row.get(*index).unwrap_or(&Value::Null) {
@@ -236,6 +244,23 @@ impl Term {
             Self::BatchTime(None) => Err(EvalError::Invalid("`now()` is not available here")),
         }
     }
+}
+
+/// Returns the term that gives a `case` its value.
+#[inline]
+fn choose_branch<'t>(
+    operand: &Term,
+    branches: &'t [(Term, Term)],
+    otherwise: &'t Term,
+    row: &[Value],
+) -> Result<&'t Term, EvalError> {
+    let operand = operand.compute(row)?;
+    for (when, then) in branches {
+        if Operator::Equal.apply(&operand, &when.compute(row)?) == Some(true) {
+            return Ok(then);
+        }
+    }
+    Ok(otherwise)
 }
 
 /// Returns the elements of a `json` value that is an array, each converted to a column's value. Calls `on_zeroed` for
@@ -329,10 +354,6 @@ impl Arithmetic {
             Self::Divide => left / right,
             Self::Remainder => left % right,
         };
-
-        if result == 0.0 && matches!(self, Self::Multiply | Self::Divide) && left != 0.0 && right != 0.0 {
-            return Err(Uncomputable::OutOfRange);
-        }
         Value::float(result).ok_or(Uncomputable::OutOfRange)
     }
 

@@ -143,7 +143,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         signatures: &["number -> float"],
         description: "e raised to the number.",
         example: ("exp(0)", "1.0"),
-        implementation: Strict(|args| nonzero(args.float(0).exp())),
+        implementation: Strict(|args| Datum::float(args.float(0).exp())),
     },
     Function {
         names: &["ln"],
@@ -396,15 +396,13 @@ fn factorial(args: &Arguments<'_>) -> Outcome {
 }
 
 fn power(args: &Arguments<'_>) -> Outcome {
-    let result = if !args.values.iter().any(Datum::is_float)
+    if !args.values.iter().any(Datum::is_float)
         && let Some(exponent) = args.exact(1).to_whole().and_then(|whole| i32::try_from(whole).ok())
         && exponent.unsigned_abs() <= MAX_EXACT_EXPONENT
     {
-        args.exact(0).raise(exponent)?.to_f64()
-    } else {
-        args.float(0).powf(args.float(1))
-    };
-    if args.float(0) == 0.0 { defined(result) } else { nonzero(result) }
+        return Datum::float(args.exact(0).raise(exponent)?.to_f64());
+    }
+    defined(args.float(0).powf(args.float(1)))
 }
 
 fn log(args: &Arguments<'_>) -> Outcome {
@@ -433,11 +431,6 @@ fn defined(result: f64) -> Outcome {
     } else {
         Datum::float(result)
     }
-}
-
-/// Returns a result that only an underflow can make 0.
-fn nonzero(result: f64) -> Outcome {
-    if result == 0.0 { Err(OUT_OF_RANGE) } else { defined(result) }
 }
 
 fn width_bucket(args: &Arguments<'_>) -> Outcome {

@@ -73,6 +73,16 @@ fn a_number_that_becomes_zero_is_reported_unless_that_was_asked_for() {
         ("round(1.0 / ms, 6)", false),
         ("f::decimal(10,2)", false),
         ("coins - coins", false),
+        ("f * 1e-320", true),
+        ("f / 1e308 / 1e308", true),
+        ("exp(-ms)", true),
+        ("power(f, 40)", true),
+        ("power(coins, 50)", true),
+        ("CASE WHEN ms > 0 THEN abs(TRY_CAST(f AS DECIMAL)) + 0 ELSE 1 END", true),
+        ("1 / (1 + exp(-ms))", false),
+        ("round(exp(-ms), 6)", false),
+        ("1 / ms * f", false),
+        ("f * 0 + 0 / f + power(f - f, 2)", false),
     ] {
         let pipeline = Pipeline::new(&parse_sql(&to_statement(sql), &RECORD).unwrap());
         let mut row: Vec<_> = RECORD.iter().map(|(_, kind, text)| kind.parse(text).unwrap()).collect();
@@ -82,13 +92,14 @@ fn a_number_that_becomes_zero_is_reported_unless_that_was_asked_for() {
 }
 
 #[test]
-fn a_float_that_underflows_is_out_of_range() {
+fn a_float_that_underflows_is_zero_as_in_the_releases() {
     let cases = [
-        ("f * 1e-320", "!out of range"),
-        ("f / 1e308 / 1e308", "!out of range"),
-        ("exp(-ms)", "!out of range"),
-        ("power(f, 40)", "!out of range"),
-        ("power(coins, 50)", "!out of range"),
+        ("1 / (1 + exp(-ms))", "1.0"),
+        ("f * 1e-320", "0.0"),
+        ("f / 1e308 / 1e308", "0.0"),
+        ("exp(-ms)", "0.0"),
+        ("power(f, 40)", "0.0"),
+        ("power(coins, 50)", "0.0"),
         ("TRY_CAST(s || 'e-400' AS DOUBLE PRECISION)", "null"),
         ("TRY_CAST((s || 'e-400')::json AS DOUBLE PRECISION)", "null"),
         ("f * 1e-310 > 0", "true"),
