@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::parse::section::Section;
-use super::{FileFormat, Input, Job, SinkFormat, SinkTarget};
+use super::{FileFormat, Input, Job, MissingMembers, SinkFormat, SinkTarget};
 use crate::language::value::Type;
 
 /// The rules by which a job computes. A correction that would change the meaning of stored state, or of output that has
@@ -42,6 +42,7 @@ pub(crate) enum Correction {
     DatePatterns,
     ParquetMapValues,
     UnionTypes,
+    VanishedMembers,
 }
 
 struct CorrectionRow {
@@ -156,6 +157,19 @@ const CORRECTIONS: &[CorrectionRow] = &[
             let Input::Kafka(topic) = &job.source.input else { return false };
             [Some(topic.format), topic.decoding.key_format].contains(&Some(super::MessageFormat::Avro))
                 && job.source.columns.iter().any(|column| matches!(column.kind, Type::Json | Type::Text))
+        },
+    },
+    CorrectionRow {
+        correction: Correction::VanishedMembers,
+        since: Rules::V4,
+        summary: "a JSON member that disappears stops the job, instead of only raising a problem",
+        affects: |job| {
+            let is_json = match &job.source.input {
+                Input::Files(dir) => dir.format == Some(FileFormat::JsonLines),
+                Input::Kafka(topic) => topic.format == super::MessageFormat::Json,
+                Input::Received(_) | Input::Generator(_) => false,
+            };
+            is_json && job.source.members.missing == MissingMembers::Detect
         },
     },
 ];

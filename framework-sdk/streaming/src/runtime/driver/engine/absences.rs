@@ -6,7 +6,7 @@ mod tables;
 
 use tepui_std_ext::text::format_count;
 
-use crate::language::job::{Input, Job, MissingMembers, NullKeys, Source};
+use crate::language::job::{Correction, Input, Job, MissingMembers, NullKeys};
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{Absences, MemberGaps, MemberTally, RegisterExtension, SlotAbsences};
@@ -42,7 +42,7 @@ pub(super) fn judge(
         history.keyless_rows += report.keyless_rows;
     }
     judge_fields(history, &reports)?;
-    judge_members(&job.source, &mut history.members, &committed, problems)?;
+    judge_members(job, &mut history.members, &committed, problems)?;
     if let Some(message) = find_removed_fields(history, &reports) {
         let remedy = "if a field was renamed, add its new name to the column's `aliases`";
         problems.raise_until_dismissed(REMOVED_FIELD, &job.name, &message, remedy);
@@ -109,17 +109,19 @@ fn find_removed_fields(history: &mut Absences, reports: &[&SlotAbsences]) -> Opt
 }
 
 fn judge_members(
-    source: &Source,
+    job: &Job,
     tally: &mut MemberTally,
     committed: &MemberTally,
     problems: &ProblemTracker,
 ) -> Result<(), SlotFailure> {
+    let source = &job.source;
     tally.gaps.retain(|column, _| {
         source.members.missing != MissingMembers::Null && !source.optional_columns.contains(column)
     });
 
     // A receiver has acknowledged its records, and one sender must not stop the job for the others.
     if !matches!(source.input, Input::Received(_))
+        && job.rules.applies(Correction::VanishedMembers)
         && let Some((column, gaps)) = tally.gaps.iter().find(|(_, gaps)| has_disappeared(gaps))
     {
         return Err(SlotFailure::fatal(format!(
@@ -204,7 +206,26 @@ pub(super) fn describe(job: &Job, extension: &RegisterExtension) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::language::job::Rules;
     use crate::storage::register::WriterFields;
+
+    #[test]
+    fn a_job_that_a_release_began_reports_a_vanished_member_and_continues() {
+        let text = "name = 'a'\nsink.kind = 'stdout'\n\
+                    source = { kind = 'files', path = '/in', format = 'jsonl', columns = [{ name = 'id' }] }";
+        let job = Job::from_toml_str(text).unwrap();
+        let mut tally = MemberTally { records: 60, ..MemberTally::default() };
+        for index in 30..60 {
+            tally.gaps.entry("id".to_owned()).or_default().push(index);
+        }
+
+        let committed = MemberTally::default();
+        let problems = ProblemTracker::default();
+        assert!(judge_members(&job, &mut tally, &committed, &problems).is_err());
+
+        assert!(judge_members(&job.with_rules(Rules::V3), &mut tally, &committed, &problems).is_ok());
+        assert_eq!(problems.list()[0].kind, MISSING_MEMBER.0);
+    }
 
     #[test]
     fn a_rolling_rename_is_told_from_a_sparse_member() {
