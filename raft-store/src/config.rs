@@ -49,6 +49,12 @@ impl Timing {
     /// For distant replicas or slow disks. Failover takes less than two seconds.
     pub const WAN: Timing = Timing { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1000 };
 
+    /// Returns the longest round trip between two replicas that these timers are made for.
+    pub fn max_round_trip(self) -> Duration {
+        // An election takes two round trips, and must end before the next one begins.
+        Duration::from_millis(self.election_min_ms) * 9 / 20
+    }
+
     /// A follower gets no heartbeat for this long after a message that it has acknowledged. So an idle one gets every
     /// second heartbeat and a busy one none, while a lost heartbeat is repeated after one interval.
     pub(crate) fn heartbeat_skip_ms(self) -> u64 {

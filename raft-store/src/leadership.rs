@@ -7,12 +7,14 @@
 
 pub(crate) mod candidacy;
 pub(crate) mod crash_detector;
+mod elections;
 pub(crate) mod heartbeat_suppression;
+pub(crate) mod succession;
 pub(crate) mod transfer;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -25,7 +27,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{NodeId, Peer, Timing};
 use crate::disk::health::DiskHealth;
 use crate::fatal::FatalReporter;
+use crate::health::table::HealthTable;
 use crate::leadership::candidacy::CandidacyPolicy;
+use crate::leadership::elections::ElectionHistory;
 use crate::leadership::heartbeat_suppression::HeartbeatSuppression;
 use crate::membership::view::MembershipView;
 use crate::mutants::{self, Mutant};
@@ -39,6 +43,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_CONTACT_TERMS: usize = 8;
 /// Maximum election timeouts for which a leader that has begun a transfer leaves the elections to the others.
 const GIVE_WAY_FACTOR: u32 = 4;
+/// The same for an impaired replica, from its last contact with a leader, while the others need no vote from it.
+const DEFERRAL_FACTOR: u32 = 12;
 
 /// The part of openraft's metrics that leadership depends on.
 #[derive(Clone, Debug)]
@@ -139,6 +145,10 @@ pub(crate) struct LeadershipGate {
     stepped_down: AtomicU64,
     suppressed: AtomicBool,
     health: DiskHealth,
+    members: Mutex<HealthTable>,
+    elections: Mutex<ElectionHistory>,
+    /// Tells the succession task that the health table has changed.
+    review: Notify,
     wakeup: Notify,
     /// Tells the crash detector that a leader was heard from, or that a peer closed a connection.
     contacted: Notify,
@@ -163,6 +173,9 @@ impl LeadershipGate {
             stepped_down: AtomicU64::new(0),
             suppressed: AtomicBool::new(false),
             health: DiskHealth::default(),
+            members: Mutex::default(),
+            elections: Mutex::default(),
+            review: Notify::new(),
             wakeup: Notify::new(),
             contacted: Notify::new(),
             changed: Notify::new(),
@@ -240,6 +253,25 @@ impl LeadershipGate {
         &self.health
     }
 
+    /// Returns the health of the members.
+    pub(crate) fn members(&self) -> MutexGuard<'_, HealthTable> {
+        lock(&self.members)
+    }
+
+    pub(crate) fn elections(&self) -> MutexGuard<'_, ElectionHistory> {
+        lock(&self.elections)
+    }
+
+    /// Has the succession task check whether the leadership should move.
+    pub(crate) fn review_leadership(&self) {
+        self.review.notify_one();
+    }
+
+    /// Returns whether this replica should let the others campaign first.
+    fn is_unfit(&self) -> bool {
+        self.health.is_unfit() || self.members().is_outranked()
+    }
+
     /// Records that a peer has closed a connection to this replica. It may be a leader that has exited.
     pub(crate) fn record_disconnect(&self) {
         *lock(&self.disconnected_at) = Some(Instant::now());
@@ -272,6 +304,8 @@ impl LeadershipGate {
     }
 
     fn record_term_contact(&self, term: u64, at: Instant) {
+        self.elections().record_leader(at, term);
+
         let mut contacts = lock(&self.term_contacts);
         contacts.insert(term, at);
         if contacts.len() > MAX_CONTACT_TERMS {
@@ -345,6 +379,7 @@ pub(crate) async fn watch_raft(
     let mut candidacy = CandidacyPolicy::new(Duration::from_millis(timing.election_max_ms), Instant::now());
     let mut campaigns = true;
     let give_way_time = Duration::from_millis(timing.election_max_ms) * GIVE_WAY_FACTOR;
+    let deferral_time = Duration::from_millis(timing.election_max_ms) * DEFERRAL_FACTOR;
 
     // Every heartbeat changes the metrics, so this timer fires only when one is missing.
     let poll_interval = timing.overdue_after().clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -385,7 +420,7 @@ pub(crate) async fn watch_raft(
 
         let leader_contact_at = gate.last_leader_contact();
         let vote_denied_at = gate.load_instant(&gate.vote_denied_ms);
-        let unfit = gate.health.is_unfit();
+        let unfit = gate.is_unfit();
         let change =
             candidacy.update(now, unfit, observation.is_raft_leader, leader_contact_at, vote_denied_at);
         campaigns = change.unwrap_or(campaigns);
@@ -398,7 +433,9 @@ pub(crate) async fn watch_raft(
         let transfer_started_at = gate.load_instant(&gate.transfer_started_ms);
         let gives_way =
             observation.is_raft_leader && transfer_started_at.is_some_and(|at| now < at + give_way_time);
-        let elects = campaigns && !gives_way;
+        let defers = transfer_started_at.max(leader_contact_at).is_some_and(|at| now < at + deferral_time)
+            && gate.members().defers_to_peers();
+        let elects = campaigns && !gives_way && !defers;
         if raft.runtime_config().is_elect_enabled() != elects {
             raft.runtime_config().elect(elects);
         }

@@ -13,6 +13,7 @@ mod disk;
 mod env;
 mod error;
 mod fatal;
+mod health;
 mod history;
 mod leadership;
 mod log;
@@ -41,6 +42,7 @@ pub use error::{
     AskError, BootstrapError, HandOverError, JoinError, MembershipError, OpenError, ProposeError, ReadError,
     SnapshotError,
 };
+pub use health::facts::{Election, ElectionKind, Fault, FaultCause, Health, MemberHealth};
 pub use history::fence::FenceReason;
 pub use machine::{Entry, StateMachine};
 pub use membership::rejoin::RejoinOptions;

@@ -25,9 +25,11 @@ use crate::env::environment::{Environment, RealEnvironment, ServeFn};
 use crate::env::priority;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
+use crate::health::monitor::HealthMonitor;
 use crate::history::fence;
 use crate::history::guard::HistoryGuard;
 use crate::history::survey::StartupSurvey;
+use crate::leadership::succession::Succession;
 use crate::leadership::{self, LeadershipGate};
 use crate::log::LogStore;
 use crate::log::faults::FaultInjector;
@@ -165,6 +167,7 @@ impl Node {
         // This comes first, so that the errors that the shutdown causes are not reported as fatal.
         self.fatal.closing();
         self.cancel.cancel();
+        self.run(self.health_monitor().send_last_report()).await;
 
         let raft = self.raft.clone();
         // Returns when openraft's core has stopped. An error means that it had already stopped.
@@ -208,6 +211,26 @@ impl Node {
             timing: self.config.timing,
         };
         self.spawn_until_cancelled(Box::pin(detector.run()));
+    }
+
+    fn spawn_health_tasks(&self) {
+        self.log.with_meter(|meter| meter.set_slow_sync(self.config.disk.slow_sync));
+        self.spawn_until_cancelled(Box::pin(self.health_monitor().run()));
+
+        let gate = Arc::clone(&self.gate);
+        let succession =
+            Succession::new(self.config.node_id, self.raft.clone(), gate, self.config.liveness_timeout());
+        self.spawn_until_cancelled(Box::pin(succession.run()));
+    }
+
+    fn health_monitor(&self) -> HealthMonitor {
+        HealthMonitor {
+            me: self.config.node_id,
+            raft: self.raft.clone(),
+            gate: Arc::clone(&self.gate),
+            log: self.log.clone(),
+            network: self.network.clone(),
+        }
     }
 
     fn spawn_peer_server(&self, serving: ServeFn, query_handler: QueryHandler) {
@@ -412,6 +435,7 @@ async fn start_with_log(
     node.spawn_peer_server(serving, query_handler);
     node.spawn_history_tasks();
     node.spawn_storage_tasks(snapshot_trigger);
+    node.spawn_health_tasks();
     node.spawn_membership_tasks();
     Ok(node)
 }

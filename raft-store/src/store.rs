@@ -1,5 +1,6 @@
 //! `RaftStore`, the public handle to a replica. Its methods delegate to the other modules.
 
+mod health;
 mod promotion;
 mod tls;
 
@@ -193,7 +194,20 @@ impl RaftStore {
             self.node.config.liveness_timeout(),
         );
         let heard = membership::contact_ages(&metrics, self.node.config.node_id);
-        Status { levels, silent, heard, ..status(&metrics, self.cluster_id()) }
+        let status = Status { levels, ..status(&metrics, self.cluster_id()) };
+
+        // Openraft cannot follow the next leader while its vote waits for a hung disk.
+        if metrics.state == ServerState::Leader && self.node.gate.stepped_down(metrics.current_term) {
+            return Status {
+                role: "follower".to_owned(),
+                leader: None,
+                leader_peer: None,
+                replication: BTreeMap::new(),
+                last_quorum_contact_ms: None,
+                ..status
+            };
+        }
+        Status { silent, heard, ..status }
     }
 
     /// Returns the disk health and usage of this replica.

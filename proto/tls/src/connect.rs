@@ -92,6 +92,16 @@ pub fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
     matches!(find_tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
+/// Returns whether `error` was caused by an expired certificate of a host of the cluster.
+pub fn is_expired_certificate(error: &(dyn Error + 'static)) -> bool {
+    let Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause)))) =
+        find_tls_error(error)
+    else {
+        return false;
+    };
+    matches!(cause.downcast_ref::<CertificateRejection>(), Some(CertificateRejection::Expired))
+}
+
 /// Returns the TLS error that caused `error`, if any.
 pub fn find_tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     // The `source` of an I/O error skips the error that it wraps.

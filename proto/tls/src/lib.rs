@@ -29,7 +29,7 @@ mod verify;
 pub use accept::{ClientGreeting, ConnectionInfo, HANDSHAKE_TIMEOUT, read_client_greeting};
 pub use ca::{CA_LIFETIME, CERTIFICATE_LIFETIME, Ca};
 pub use certificate::{AGENT_NAME, CertificateInfo, HostKind, Identity, MASTER_NAME, unix_now};
-pub use connect::{Alpn, Expect, find_tls_error, is_certificate_error};
+pub use connect::{Alpn, Expect, find_tls_error, is_certificate_error, is_expired_certificate};
 pub use error::{Result, TlsError};
 pub use external::{TrustRoots, Verification, crypto_provider, install_crypto};
 pub use files::{create_private_dir, normalize_pem, read_text, write_private};

@@ -12,6 +12,14 @@ use tepui_std_ext::sync::lock;
 use crate::config::NodeId;
 use crate::disk::space::DiskLevel;
 use crate::error::ProposeError;
+use crate::health::facts::Fault;
+
+/// See [`RaftStore::report_disk`](crate::RaftStore::report_disk).
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ApplicationDisk {
+    pub(crate) wait: Duration,
+    pub(crate) fault: Option<Fault>,
+}
 
 /// Latest disk health values, shared between tasks.
 #[derive(Debug, Default)]
@@ -20,6 +28,7 @@ pub(crate) struct DiskHealth {
     free_bytes: AtomicU64,
     slow: AtomicBool,
     stall_ms: AtomicU64,
+    application: Mutex<ApplicationDisk>,
     /// Peers that reported a slow or nearly full disk.
     unfit_peers: Mutex<BTreeSet<NodeId>>,
     /// Serial of the latest leadership that has had its first command on a full disk.
@@ -38,6 +47,14 @@ impl DiskHealth {
 
     pub(crate) fn set_stall(&self, stall: Duration) {
         self.stall_ms.store(u64::try_from(stall.as_millis()).unwrap_or(u64::MAX), Ordering::Release);
+    }
+
+    pub(crate) fn set_application_disk(&self, disk: ApplicationDisk) {
+        *lock(&self.application) = disk;
+    }
+
+    pub(crate) fn application_disk(&self) -> ApplicationDisk {
+        *lock(&self.application)
     }
 
     pub(crate) fn level(&self) -> DiskLevel {

@@ -1,8 +1,8 @@
 //! Candidacy policy: decides whether this replica campaigns in elections.
 //!
-//! A replica whose disk is slow or nearly full waits long enough for the others to elect a leader. Then it campaigns
-//! anyway, since it may be the only one that can win. This is a pure state machine: the time and the observations are
-//! passed in.
+//! A replica that is impaired, or whose disk is slow or nearly full, waits long enough for the others to elect a
+//! leader. Then it campaigns anyway, since it may be the only one that can win. This is a pure state machine: the time
+//! and the observations are passed in.
 
 use std::time::Duration;
 

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::LeadershipGate;
 use crate::config::{NodeId, Timing};
+use crate::health::facts::ElectionKind;
 use crate::membership::record::MemberRecord;
 use crate::mutants::{self, Mutant};
 use crate::network::Network;
@@ -71,6 +72,7 @@ impl CrashDetector {
                 && !self.gate.has_live_leader(overdue)
             {
                 tracing::info!(leader = id, "the leader refuses connections; starting an election");
+                self.gate.elections().record_ending(leader.vote.leader_id.term, ElectionKind::Crash);
                 self.replace(&leader, heartbeat / 2).await;
             }
             sleep(heartbeat / 3).await;
@@ -110,7 +112,7 @@ impl CrashDetector {
             if read_vote(&self.raft).await? != leader.vote {
                 break;
             }
-            if successor == self.me && !self.gate.health().is_unfit() {
+            if successor == self.me && !self.gate.is_unfit() {
                 self.raft.trigger().elect(!mutants::on(Mutant::SkipPreVote)).await.ok()?;
             }
             sleep(turn).await;

@@ -3,7 +3,6 @@
 //! A transfer takes milliseconds, while an election takes hundreds. It copies no data: the successor is a voter that
 //! already has the log.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,13 +11,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::config::NodeId;
 use crate::error::HandOverError;
+use crate::health::facts::ElectionKind;
 use crate::leadership::LeadershipGate;
 use crate::membership::reachable_members;
 use crate::types::{Metrics, Raft};
 
-/// A leader with a slow or nearly full disk starts a transfer only if a voter lags by at most this many entries, which
-/// can be sent and synced well within the transfer timeout.
-const MAX_SUCCESSOR_LAG: u64 = 1_000;
 /// Time the successor gets before the others hold an election, in liveness timeouts (two election timeouts each).
 const TAKEOVER_TIMEOUT_FACTOR: u32 = 2;
 
@@ -42,15 +39,31 @@ pub(crate) async fn transfer_leadership(
             return Err(HandOverError::NotLeading { leader: gate.other_leader() });
         }
 
-        let unfit = gate.health().unfit_peers();
+        let mut unfit = gate.health().unfit_peers();
+        unfit.extend(gate.members().list_unwilling());
         let fit = match target {
-            Some(target) => Some(validate_successor(&metrics, me, target, liveness_timeout, &unfit)?),
-            None => choose_successor(&metrics, me, liveness_timeout, &unfit),
+            Some(target) => Some(validate_successor(&metrics, me, target, liveness_timeout, gate)?),
+            None => choose_successor(&metrics, me, liveness_timeout, |id| !unfit.contains(&id)),
         };
-        // If no voter has a healthy disk, any reachable one will do.
-        let successor = fit.or_else(|| choose_successor(&metrics, me, liveness_timeout, &BTreeSet::new()));
+        // If no voter is healthy, any reachable one will do.
+        let successor = fit.or_else(|| choose_successor(&metrics, me, liveness_timeout, |_| true));
         (successor.ok_or(HandOverError::NoCandidate)?, metrics.current_term)
     };
+
+    hand_over(raft, gate, me, successor, term, liveness_timeout, timeout).await
+}
+
+/// Transfers the leadership of `term` to `successor`, and returns the next leader.
+pub(super) async fn hand_over(
+    raft: &Raft,
+    gate: &Arc<LeadershipGate>,
+    me: NodeId,
+    successor: NodeId,
+    term: u64,
+    liveness_timeout: Duration,
+    timeout: Duration,
+) -> Result<NodeId, HandOverError> {
+    gate.elections().record_ending(term, ElectionKind::Transfer);
 
     // Raft accepts no commands from here on, so stop reporting this replica as the leader.
     let _guard = TransferGuard::new(gate);
@@ -121,33 +134,13 @@ async fn await_heartbeat_response(raft: &Raft, me: NodeId, target: NodeId, liven
     drop(tokio::time::timeout(liveness_timeout, responded).await);
 }
 
-/// Returns whether a voter with a healthy disk could take over immediately. A lagging voter does not qualify: the
-/// cluster would be unavailable until it caught up.
-pub(crate) fn has_fit_successor(
-    raft: &Raft,
-    gate: &LeadershipGate,
-    me: NodeId,
-    liveness_timeout: Duration,
-) -> bool {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let chosen = choose_successor(&metrics, me, liveness_timeout, &gate.health().unfit_peers());
-
-    chosen.is_some_and(|chosen| {
-        let matched =
-            metrics.replication.as_ref().and_then(|matched| matched.get(&chosen).copied().flatten());
-        let reached = matched.map_or(0, |id| id.index);
-        reached.saturating_add(MAX_SUCCESSOR_LAG) >= metrics.last_log_index.unwrap_or(0)
-    })
-}
-
 /// Checks that the requested replica can take over.
 fn validate_successor(
     metrics: &Metrics,
     me: NodeId,
     target: NodeId,
     liveness_timeout: Duration,
-    excluded: &BTreeSet<NodeId>,
+    gate: &LeadershipGate,
 ) -> Result<NodeId, HandOverError> {
     let unfit = |reason: &str| Err(HandOverError::Unfit { to: target, reason: reason.to_owned() });
     if target == me {
@@ -163,25 +156,28 @@ fn validate_successor(
     if !reachable_members(metrics, me, liveness_timeout).contains(&target) {
         return unfit("it does not respond");
     }
-    if excluded.contains(&target) {
+    if gate.health().unfit_peers().contains(&target) {
         return unfit("its disk is slow or nearly full");
+    }
+    if let Some(fault) = gate.members().list_impaired().get(&target) {
+        return unfit(&fault.to_string());
     }
     Ok(target)
 }
 
 /// Returns the voter with the longest log among those that responded to a recent heartbeat.
-fn choose_successor(
+pub(super) fn choose_successor(
     metrics: &Metrics,
     me: NodeId,
     liveness_timeout: Duration,
-    excluded: &BTreeSet<NodeId>,
+    is_eligible: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
     let reachable = reachable_members(metrics, me, liveness_timeout);
     let replication = metrics.replication.as_ref()?;
     metrics
         .membership_config
         .voter_ids()
-        .filter(|id| *id != me && !excluded.contains(id))
+        .filter(|id| *id != me && is_eligible(*id))
         .filter(|id| reachable.contains(id))
         .max_by_key(|id| (replication.get(id).copied().flatten(), std::cmp::Reverse(*id)))
 }

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::disk::{LogIdentity, RecoveredLog};
 use crate::codec::{LogIdRecord, VoteRecord, entry_weight};
+use crate::disk::commit_meter::CommitMeter;
 use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
 use crate::types::RaftEntry;
@@ -32,6 +33,7 @@ pub(super) struct LogMemory {
     pub(super) peer_serials: SerialVector,
     pub(super) term_boundaries: TermBoundaries,
     pub(super) boundaries_unwritten: bool,
+    pub(super) meter: CommitMeter,
     /// Index of the oldest entry, or of the next entry if the log is empty.
     start: u64,
     committed_unwritten: bool,
@@ -64,6 +66,7 @@ impl LogMemory {
             peer_serials: recovered.peer_serials,
             term_boundaries: recovered.term_boundaries,
             boundaries_unwritten: false,
+            meter: CommitMeter::default(),
             committed_unwritten: false,
             weight: cache.iter().map(|c| c.weight).sum(),
             cache,

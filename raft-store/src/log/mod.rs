@@ -36,6 +36,7 @@ use self::memory::LogMemory;
 pub(crate) use self::open::{open, open_existing};
 use self::writer::{Completion, WriteRequest, WriterJob};
 use crate::codec::{LogIdRecord, VoteRecord};
+use crate::disk::commit_meter::CommitMeter;
 use crate::fatal::FatalReporter;
 use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
@@ -176,6 +177,10 @@ impl LogStore {
     /// Returns the commit latency tracker, if the backend has one.
     pub(crate) fn latency(&self) -> Option<&LatencyTracker> {
         self.disk.latency()
+    }
+
+    pub(crate) fn with_meter<T>(&self, work: impl FnOnce(&mut CommitMeter) -> T) -> T {
+        work(&mut self.memory().meter)
     }
 
     /// Flushes pending changes and releases the files.

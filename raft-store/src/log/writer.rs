@@ -11,6 +11,7 @@ use std::{io, thread};
 use openraft::storage::IOFlushed;
 use tepui_std_ext::sync::lock;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::disk::{Commit, LogChange, LogDisk, LogTail};
 use super::memory::LogMemory;
@@ -179,12 +180,14 @@ impl LogWriter {
             changes.push(LogChange::PeerSerials(peer_serials));
         }
 
+        lock(&self.memory).meter.begin(Instant::now());
         let result = self.commit(Commit { changes, tail: LogTail { serial: self.tail.serial + 1, last } });
         Some(CommitOutcome { serial, completions, result })
     }
 
     pub(super) fn acknowledge(&self, done: CommitOutcome) {
         let CommitOutcome { serial, completions, result } = done;
+        lock(&self.memory).meter.finish(Instant::now());
         lock(&self.memory).commit_serial = self.tail.serial;
         if let (Ok(()), Some(serial)) = (&result, serial) {
             lock(&self.memory).mark_durable(serial);
@@ -207,6 +210,7 @@ impl LogWriter {
             Err(e) => {
                 // Never retry: after a failed fsync the disk contents are unknown.
                 let error = CommitError(Arc::new(e));
+                lock(&self.memory).meter.record_failure();
                 self.fatal.report(error.to_string());
                 self.failure = Some(error.clone());
                 Err(error)

@@ -53,7 +53,7 @@ impl MembershipReconciler {
             if self.are_moves_committed()
                 && let Some(moves) = self.view.replace_moves(None)
             {
-                moves.delete();
+                drop(crate::env::blocking::run(move || moves.delete()).await);
             }
 
             tokio::select! {

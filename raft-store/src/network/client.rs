@@ -25,6 +25,7 @@ use tepui_std_ext::sync::lock;
 
 use super::commit_notice::delay_commit_notices;
 use super::join::{self, HelloResponse};
+use super::probe::Probe;
 use super::server::DIVERGED_STATUS;
 use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
 use super::wire::{
@@ -32,6 +33,8 @@ use super::wire::{
 };
 use super::{header, path};
 use crate::config::{Config, NodeId};
+use crate::health::facts::Fault;
+use crate::health::peer::ProbeOutcome;
 use crate::history::guard::HistoryGuard;
 use crate::history::serials::SerialVector;
 use crate::history::survey::{CommitPoint, SurveyResponse};
@@ -80,6 +83,8 @@ struct Shared {
     /// Minimum timeout of an append request. Openraft allows one heartbeat interval, but an fsync on a busy disk can
     /// take longer.
     append_timeout: Duration,
+    /// Limit on the time that a small request gets for the distance to its peer.
+    max_distance_allowance: Duration,
     /// How long a new commit index waits for entries that can carry it.
     commit_notice_delay: Duration,
     /// Peers that rejected a request, so that each is logged once.
@@ -104,6 +109,7 @@ impl Network {
                 history,
                 transport,
                 append_timeout: Duration::from_millis(config.timing.election_max_ms * 4),
+                max_distance_allowance: config.timing.max_round_trip() * 2,
                 commit_notice_delay: Duration::from_millis(config.timing.heartbeat_ms) / 2,
                 rejected_by: Mutex::new(BTreeSet::new()),
             }),
@@ -145,11 +151,43 @@ impl Network {
         timeout: Duration,
     ) -> bool {
         let client = self.peer_client(target, record, Lane::Control);
-        let body = RequestBody::Buffered(Vec::new());
-        let Ok(request) = client.build_request(Lane::Control, path::HELLO, body, Some(timeout)) else {
-            return false;
-        };
-        matches!(self.shared.transport.send(request).await, Err(TransportError::Refused(_)))
+
+        // The first attempt may use a connection that the peer has just closed.
+        for _ in 0..2 {
+            let body = RequestBody::Buffered(Vec::new());
+            let Ok(request) = client.build_request(Lane::Control, path::HELLO, body, Some(timeout)) else {
+                break;
+            };
+            match self.shared.transport.send(request).await {
+                Err(TransportError::ConnectionLost(_)) => {}
+                result => return matches!(result, Err(TransportError::Refused(_))),
+            }
+        }
+        false
+    }
+
+    /// Exchanges health reports with a peer, with `padding` bytes in each direction.
+    pub(crate) async fn send_probe(
+        &self,
+        target: NodeId,
+        record: &MemberRecord,
+        padding: usize,
+        timeout: Duration,
+    ) -> ProbeOutcome {
+        // A lost packet holds up everything behind it on its connection.
+        let lane = if padding == 0 { Lane::Control } else { Lane::Probes };
+        let report = self.shared.gate.members().build_report();
+        let body = RequestBody::Buffered(Probe { report, padding }.encode());
+        let request =
+            self.peer_client(target, record, lane).build_request(lane, path::PROBE, body, Some(timeout));
+
+        let response = self.shared.transport.send(request.map_err(|_| Fault::Rejected)?).await;
+        let response = response.map_err(|error| error.to_fault())?;
+        match response.status() {
+            StatusCode::OK => Ok(Probe::decode(response.body()).ok().map(|probe| probe.report)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(Fault::Rejected),
+        }
     }
 
     /// Compares histories with a voter. Returns `None` if it does not respond.
@@ -234,6 +272,14 @@ impl ResponseHead {
 }
 
 impl PeerClient {
+    /// Returns the timeout of a heartbeat or a vote, which grows with the distance to the peer. A generous constant
+    /// would not do: after a lost packet, it is the next heartbeat that makes TCP retransmit in time.
+    fn control_timeout(&self, option: &RPCOption) -> Duration {
+        let limit = self.shared.max_distance_allowance;
+        let round_trip = self.shared.gate.members().latest_round_trip(self.target);
+        option.soft_ttl() + round_trip.map_or(limit, |round_trip| limit.min(round_trip * 2))
+    }
+
     async fn call<A: Message>(
         &self,
         lane: Lane,
@@ -329,7 +375,7 @@ impl PeerClient {
 
     fn to_rpc_error(&self, e: &TransportError, action: RPCTypes, timeout: Duration) -> RpcError {
         match e {
-            TransportError::Unreachable(_) | TransportError::Refused(_) => Unreachable::new(e).into(),
+            TransportError::Unreachable(..) | TransportError::Refused(_) => Unreachable::new(e).into(),
             TransportError::TimedOut => {
                 Timeout { action, id: self.shared.node_id, target: self.target, timeout }.into()
             }
@@ -343,7 +389,9 @@ impl PeerClient {
         file: &SnapshotFile,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // The peer reports how much of this snapshot it has, so that an interrupted transfer resumes.
-        let snapshot_id = SnapshotId::from_file(file).map_err(|e| Unreachable::new(&e))?;
+        let opened = file.clone();
+        let read = crate::env::blocking::run(move || SnapshotId::from_file(&opened)).await;
+        let snapshot_id = read.map_err(|e| Unreachable::new(&e))?.map_err(|e| Unreachable::new(&e))?;
         let progress_request = SnapshotProgressRequest { vote: vote.into(), snapshot_id }.encode();
         let received = self
             .call::<SnapshotProgress>(
@@ -468,7 +516,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
         let body = rpc.encode();
         let timeout = match self.lane {
-            Lane::Control => option.soft_ttl(),
+            Lane::Control | Lane::Probes => self.control_timeout(&option),
             Lane::Entries | Lane::Snapshots => {
                 option.soft_ttl().max(self.shared.append_timeout)
                     + transfer_time(body.len() as u64, MIN_ENTRIES_RATE)
@@ -505,7 +553,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.shared.history.admit_election(self.target).map_err(|e| Unreachable::new(&e))?;
         let body = VoteMessage::from(rpc).encode();
-        self.call(Lane::Control, path::VOTE, body, option.soft_ttl(), RPCTypes::Vote).await
+        self.call(Lane::Control, path::VOTE, body, self.control_timeout(&option), RPCTypes::Vote).await
     }
 
     async fn pre_vote(
@@ -515,7 +563,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.shared.history.admit_election(self.target).map_err(|e| Unreachable::new(&e))?;
         let body = VoteMessage::from(rpc).encode();
-        self.call(Lane::Control, path::PRE_VOTE, body, option.soft_ttl(), RPCTypes::PreVote).await
+        self.call(Lane::Control, path::PRE_VOTE, body, self.control_timeout(&option), RPCTypes::PreVote).await
     }
 
     async fn full_snapshot(
@@ -534,10 +582,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<TypeConfig>,
+        mut req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let timeout = option.soft_ttl();
+        // The successor must not wait for entries that cannot reach it. If one is committed, the voters reject it.
+        if self.shared.gate.members().own_fault().is_some_and(Fault::blocks_replication) {
+            req = TransferLeaderRequest::new(*req.from_leader(), *req.to_node_id(), None);
+        }
+
+        let timeout = self.control_timeout(&option);
         self.call(Lane::Control, path::TRANSFER, req.encode(), timeout, RPCTypes::TransferLeader).await
     }
 }

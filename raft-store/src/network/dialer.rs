@@ -48,13 +48,9 @@ impl Dialer {
     }
 
     /// Returns a dialer with its own, monitored connections, which shares what is known about the peers.
-    pub(super) fn new_lane(&self) -> Arc<Dialer> {
+    pub(super) fn new_lane(&self, connect_timeout: Duration) -> Arc<Dialer> {
         let protocols = Arc::clone(&self.protocols);
-        Arc::new(Dialer {
-            keep_alive: true,
-            protocols,
-            ..Dialer::new(self.tls.clone(), self.connect_timeout)
-        })
+        Arc::new(Dialer { keep_alive: true, protocols, ..Dialer::new(self.tls.clone(), connect_timeout) })
     }
 
     /// Begins a request, which must be sent with [`send`](Self::send).

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::{MAX_BODY_BYTES, header, path};
 
-/// A peer opens up to five connections, and closes idle ones before this server does.
+/// A peer opens up to six connections, and closes idle ones before this server does.
 const LIMITS: ServerLimits = ServerLimits {
     connections: 256,
     streams: 200,

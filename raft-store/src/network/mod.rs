@@ -1,7 +1,7 @@
 //! Peer network: binary RPCs over HTTP/2, with headers that identify the cluster, the sender and the recipient.
 //!
 //! This file defines the paths, header names and size limits shared by client and server. Entries, heartbeats and
-//! votes, and snapshots use three separate connections, so that none delays another.
+//! votes, snapshots, and large probes use four separate connections, so that none delays another.
 
 mod client;
 pub(crate) mod cluster_detector;
@@ -9,6 +9,7 @@ mod commit_notice;
 mod dialer;
 pub(crate) mod join;
 mod listener;
+mod probe;
 mod query;
 mod server;
 mod snapshot_receiver;
@@ -24,7 +25,7 @@ pub(crate) use self::transport::{HttpTransport, Transport};
 pub(crate) use self::transport::{PeerRequest, RequestBody, TransportError};
 
 /// Request paths.
-mod path {
+pub(crate) mod path {
     pub(super) const APPEND: &str = "/raft/v1/append";
     pub(super) const VOTE: &str = "/raft/v1/vote";
     pub(super) const PRE_VOTE: &str = "/raft/v1/pre_vote";
@@ -37,6 +38,7 @@ mod path {
     pub(super) const JOIN: &str = "/raft/v1/join";
     pub(super) const REJOIN: &str = "/raft/v1/rejoin";
     pub(super) const SURVEY: &str = "/raft/v1/survey";
+    pub(crate) const PROBE: &str = "/raft/v1/probe";
 }
 
 /// Header names.

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::client::MIN_ENTRIES_RATE;
 use super::join::{self, HelloResponse, JoinRequest, RejoinRequest};
+use super::probe::{MAX_PROBE_BYTES, Probe};
 use super::query::{MAX_QUERY_BYTES, QueryHandler};
 use super::snapshot_receiver::SnapshotReceiver;
 use super::wire::{
@@ -31,6 +32,7 @@ use super::wire::{
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
+use crate::health::facts::ElectionKind;
 use crate::history::boundaries::TermBoundaries;
 use crate::history::fence::FenceReason;
 use crate::history::guard::{HistoryGuard, HistoryRefusal};
@@ -130,6 +132,7 @@ impl PeerServer {
             .route(path::JOIN, post(join))
             .route(path::REJOIN, post(rejoin))
             .route(path::SURVEY, post(survey))
+            .route(path::PROBE, post(probe))
             .fallback(async || {
                 (StatusCode::NOT_FOUND, "this is a master's peer port; clients and agents need its API port")
             })
@@ -350,6 +353,10 @@ async fn append(
 
 async fn vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message = server.receive_vote(request).await?;
+    if let Some(from) = message.leadership_transfer_from {
+        server.shared.gate.elections().record_ending(from.leader_id.term, ElectionKind::Transfer);
+    }
+
     let candidate_last = message.last_log_id;
     let response = server.shared.raft.vote(message).await.map_err(unavailable)?;
     server.record_denied_vote(candidate_last, &response);
@@ -372,6 +379,11 @@ async fn pre_vote(State(server): State<PeerServer>, request: Request) -> Handler
 
 async fn transfer(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message: TransferLeaderRequest<TypeConfig> = server.receive(request).await?;
+    server
+        .shared
+        .gate
+        .elections()
+        .record_ending(message.from_leader().leader_id.term, ElectionKind::Transfer);
     let response = server.shared.raft.handle_transfer_leader(message).await.map_err(unavailable)?;
     Ok(response.encode().into())
 }
@@ -408,6 +420,25 @@ async fn hello(State(server): State<PeerServer>, request: Request) -> HandlerRes
     let Shared { raft, cluster, .. } = &*server.shared;
     let hello = HelloResponse { node_id: *raft.node_id(), cluster_id: cluster.id() };
     Ok(hello.encode().into())
+}
+
+/// Exchanges health reports. It avoids `authenticate`, which may write to the disk, and changes no Raft state.
+async fn probe(State(server): State<PeerServer>, request: Request) -> HandlerResult {
+    let Shared { raft, cluster, view, gate, .. } = &*server.shared;
+    let sender = parse_peer_headers(request.headers()).map_err(bad_request)?;
+    let is_peer = cluster.is_valid_secret(sender.secret.as_deref())
+        && cluster.id() == Some(sender.cluster_id)
+        && sender.to == *raft.node_id()
+        && view.bound_incarnation(sender.from, None).is_none_or(|bound| sender.incarnation == Some(bound));
+    if !is_peer {
+        return Err(ErrorResponse::new(StatusCode::FORBIDDEN, "the sender is not a peer of this replica"));
+    }
+
+    let Probe { report, padding } =
+        Probe::decode(&read_body(request, MAX_PROBE_BYTES).await?).map_err(bad_request)?;
+    let mut members = gate.members();
+    members.record_report(sender.from, report);
+    Ok(Probe { report: members.build_report(), padding }.encode().into())
 }
 
 async fn survey(State(server): State<PeerServer>, request: Request) -> HandlerResult {

@@ -15,6 +15,10 @@ use tepui_tls::Tls;
 
 use super::dialer::Dialer;
 use crate::config::Timing;
+use crate::health::facts::Fault;
+
+/// Probes must also reach a peer that is too distant for the timers, in order to report that.
+const MIN_PROBE_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Traffic class of a request. Requests in different lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +26,7 @@ pub(crate) enum Lane {
     Entries,
     Control,
     Snapshots,
+    Probes,
 }
 
 /// An outgoing peer request.
@@ -46,7 +51,7 @@ pub(crate) enum RequestBody {
 pub(crate) enum TransportError {
     /// The request was definitely not delivered.
     #[error("not reachable: {0}")]
-    Unreachable(String),
+    Unreachable(String, Fault),
     /// Not delivered either: the host responded that nothing listens on the port.
     #[error("not reachable: {0}")]
     Refused(String),
@@ -55,6 +60,17 @@ pub(crate) enum TransportError {
     /// The request may have been delivered.
     #[error("connection lost: {0}")]
     ConnectionLost(String),
+}
+
+impl TransportError {
+    /// Returns what the error says about the peer.
+    pub(super) fn to_fault(&self) -> Fault {
+        match self {
+            TransportError::Unreachable(_, fault) => *fault,
+            TransportError::Refused(_) => Fault::Stopped,
+            TransportError::TimedOut | TransportError::ConnectionLost(_) => Fault::Silent,
+        }
+    }
 }
 
 /// Transport that sends requests to peers.
@@ -67,12 +83,19 @@ pub(crate) struct HttpTransport {
     entries: Arc<Dialer>,
     control: Arc<Dialer>,
     snapshots: Arc<Dialer>,
+    probes: Arc<Dialer>,
 }
 
 impl HttpTransport {
     pub(crate) fn new(timing: &Timing, tls: Tls) -> HttpTransport {
-        let dialer = Dialer::new(tls, Duration::from_millis((timing.election_min_ms / 2).max(50)));
-        HttpTransport { entries: dialer.new_lane(), control: dialer.new_lane(), snapshots: dialer.new_lane() }
+        let connect_timeout = Duration::from_millis(timing.election_min_ms.max(50));
+        let dialer = Dialer::new(tls, connect_timeout);
+        HttpTransport {
+            entries: dialer.new_lane(connect_timeout),
+            control: dialer.new_lane(connect_timeout),
+            snapshots: dialer.new_lane(connect_timeout),
+            probes: dialer.new_lane(connect_timeout.max(MIN_PROBE_CONNECT_TIMEOUT)),
+        }
     }
 }
 
@@ -82,6 +105,7 @@ impl Transport for HttpTransport {
             Lane::Entries => &self.entries,
             Lane::Control => &self.control,
             Lane::Snapshots => &self.snapshots,
+            Lane::Probes => &self.probes,
         });
 
         Box::pin(async move {
@@ -114,13 +138,25 @@ fn to_transport_error(e: &reqwest::Error) -> TransportError {
         if refused {
             return TransportError::Refused(format_error_chain(e));
         }
-        return TransportError::Unreachable(format_error_chain(e));
+        return TransportError::Unreachable(format_error_chain(e), find_connect_fault(e));
     }
 
     if e.is_timeout() {
         return TransportError::TimedOut;
     }
     TransportError::ConnectionLost(format_error_chain(e))
+}
+
+fn find_connect_fault(error: &reqwest::Error) -> Fault {
+    if error.url().is_some_and(|url| tepui_tls::resolver::find_error(url.authority()).is_some()) {
+        return Fault::Unresolved;
+    }
+
+    match tepui_tls::find_tls_error(error) {
+        Some(_) if tepui_tls::is_expired_certificate(error) => Fault::CertificateTime,
+        Some(_) => Fault::Rejected,
+        None => Fault::Silent,
+    }
 }
 
 /// Formats an error with its chain of sources.

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tepui_proto::MediaType;
+use tepui_proto::observation::Cause;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
 use tepui_proto::wire::encode_record;
@@ -104,6 +105,9 @@ impl EffectRunner {
                         audit.record_decision(&event, self.member.as_deref());
                     }
                 }
+                // The store has reported that wait, and compares the disk with the others' before it gives way.
+                Effect::GiveWay { cause: Cause::Disk } => {}
+                Effect::GiveWay { .. } => self.replica.replace_leader(),
                 Effect::Log(event) => log(&event),
             }
         }

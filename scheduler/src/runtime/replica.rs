@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tepui_raft_store::{
-    Applied, Backup, Lead, Leadership, Members, NodeId, Peer, ProposeError, RaftStore, ReadError,
+    Applied, Backup, Health, Lead, Leadership, Members, NodeId, Peer, ProposeError, RaftStore, ReadError,
     SnapshotError, Status, Storage,
 };
 use tokio::sync::watch;
@@ -58,6 +58,14 @@ pub(crate) trait Replica: Send + Sync + 'static {
     fn storage(&self) -> Storage {
         Storage::default()
     }
+
+    /// See [`RaftStore::health`].
+    fn health(&self) -> Health {
+        Health::default()
+    }
+
+    /// See [`RaftStore::replace_leader`].
+    fn replace_leader(&self) {}
 
     /// Returns the underlying store, for operations that this trait does not cover.
     fn store(&self) -> Option<RaftStore> {
@@ -137,6 +145,14 @@ impl Replica for RaftStore {
 
     fn storage(&self) -> Storage {
         RaftStore::storage(self)
+    }
+
+    fn health(&self) -> Health {
+        RaftStore::health(self)
+    }
+
+    fn replace_leader(&self) {
+        RaftStore::replace_leader(self);
     }
 
     fn query_peer(
