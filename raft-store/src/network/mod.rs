@@ -26,11 +26,11 @@ pub(crate) use self::transport::{PeerRequest, RequestBody, TransportError};
 
 /// Request paths.
 pub(crate) mod path {
-    pub(super) const APPEND: &str = "/raft/v1/append";
+    pub(crate) const APPEND: &str = "/raft/v1/append";
     pub(super) const VOTE: &str = "/raft/v1/vote";
     pub(super) const PRE_VOTE: &str = "/raft/v1/pre_vote";
     pub(super) const TRANSFER: &str = "/raft/v1/transfer";
-    pub(super) const SNAPSHOT: &str = "/raft/v1/snapshot";
+    pub(crate) const SNAPSHOT: &str = "/raft/v1/snapshot";
     pub(super) const READ: &str = "/raft/v1/read";
     pub(super) const SNAPSHOT_PROGRESS: &str = "/raft/v1/snapshot/held";
     pub(super) const QUERY: &str = "/raft/v1/ask";

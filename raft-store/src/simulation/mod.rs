@@ -18,6 +18,8 @@ mod disk;
 mod failover;
 mod faults;
 mod invariants;
+#[cfg(test)]
+mod liveness;
 mod machine;
 mod network;
 mod operator;

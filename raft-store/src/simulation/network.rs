@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, Request, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use openraft::raft::AppendEntriesRequest;
 use tepui_std_ext::sync::lock;
 use tepui_tls::server::CloseHook;
 use tokio::sync::{mpsc, oneshot};
@@ -22,7 +23,9 @@ use tower::ServiceExt;
 use super::trace::{Trace, fnv1a};
 use crate::env::environment::ServeFn;
 use crate::env::seeded_rng::Rng;
-use crate::network::{PeerRequest, RequestBody, Transport, TransportError};
+use crate::network::wire::Message;
+use crate::network::{PeerRequest, RequestBody, Transport, TransportError, path};
+use crate::types::TypeConfig;
 
 /// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.
 const KEEP_ALIVE_MS: u64 = 3_000;
@@ -30,6 +33,8 @@ const KEEP_ALIVE_MS: u64 = 3_000;
 const CLOSE_DELAY_MS: u64 = 3;
 /// Larger than any peer message.
 const MAX_BODY_BYTES: usize = 64 << 20;
+/// A black hole drops longer messages.
+const MAX_SMALL_BYTES: usize = 1_200;
 
 type Reply = Result<Response<Bytes>, TransportError>;
 
@@ -40,6 +45,16 @@ struct Packet {
     path: &'static str,
     headers: HeaderMap,
     body: Bytes,
+}
+
+impl Packet {
+    /// Returns whether a black hole drops it. Any entry counts as large, because the simulated commands are tiny.
+    fn is_large(&self) -> bool {
+        let has_entries = self.path == path::APPEND
+            && AppendEntriesRequest::<TypeConfig>::decode(&self.body)
+                .is_ok_and(|request| !request.entries.is_empty());
+        has_entries || self.path == path::SNAPSHOT || self.body.len() > MAX_SMALL_BYTES
+    }
 }
 
 /// A message sent by a replica.
@@ -140,6 +155,10 @@ async fn handle(router: Router, call: u64, packet: Packet, outbox: Outbox) {
 pub(super) struct NetworkFaults {
     /// Partitioned links, as (from, to).
     pub(super) cut: BTreeSet<(u64, u64)>,
+    /// Replicas whose links drop large messages.
+    pub(super) black_holes: BTreeSet<u64>,
+    /// Latency that is added to every message, in milliseconds.
+    pub(super) distance_ms: u64,
     /// Maximum added latency in milliseconds.
     pub(super) slow_ms: u64,
     /// Percentage of messages that are lost.
@@ -150,7 +169,12 @@ pub(super) struct NetworkFaults {
 
 impl NetworkFaults {
     pub(super) fn is_empty(&self) -> bool {
-        self.cut.is_empty() && self.slow_ms == 0 && self.loss_percent == 0 && self.duplicate_percent == 0
+        self.cut.is_empty()
+            && self.black_holes.is_empty()
+            && self.distance_ms == 0
+            && self.slow_ms == 0
+            && self.loss_percent == 0
+            && self.duplicate_percent == 0
     }
 }
 
@@ -159,6 +183,8 @@ struct Call {
     /// Process number of the sender.
     generation: u64,
     sent_at: u64,
+    /// A response to a probe does not acknowledge a leader.
+    is_probe: bool,
     /// The replica that is handling the request.
     handler: Option<u64>,
     reply: Option<oneshot::Sender<Reply>>,
@@ -192,6 +218,8 @@ pub(super) struct Network {
     pub(super) faults: NetworkFaults,
     /// Whether partitioned links refuse connections, as a firewall may. A live replica then looks as if it had crashed.
     pub(super) partitions_refuse: bool,
+    /// A replica that neither sends nor understands probes.
+    pub(super) earlier_release: Option<u64>,
     rng: Rng,
     next_id: u64,
     pub(super) delivered: u64,
@@ -209,6 +237,7 @@ impl Network {
             in_flight: BTreeMap::new(),
             faults: NetworkFaults::default(),
             partitions_refuse: seed.is_multiple_of(3),
+            earlier_release: None,
             rng: Rng::new(seed),
             next_id: 0,
             delivered: 0,
@@ -280,6 +309,7 @@ impl Network {
             return None;
         }
         let usual = if self.rng.percent(3) { self.rng.between(3, 25) } else { self.rng.between(0, 2) };
+        let usual = usual + self.faults.distance_ms;
         let slow = self.faults.slow_ms;
         Some(if slow > 0 { usual + self.rng.between(0, slow) } else { usual })
     }
@@ -321,15 +351,28 @@ impl Network {
         now: u64,
         from: u64,
         generation: u64,
-        packet: Packet,
+        mut packet: Packet,
         reply: oneshot::Sender<Reply>,
         trace: &mut Trace,
     ) {
         self.next_id += 1;
         let call = self.next_id;
-        self.calls.insert(call, Call { from, generation, sent_at: now, handler: None, reply: Some(reply) });
+        let is_probe = packet.path == path::PROBE;
+        self.calls.insert(
+            call,
+            Call { from, generation, sent_at: now, is_probe, handler: None, reply: Some(reply) },
+        );
         let to = self.addresses.get(&packet.to).copied().unwrap_or(0);
         trace.record(now, packet.path, &[from, to, fnv1a(0, &packet.body)]);
+
+        if is_probe && self.earlier_release == Some(to) {
+            packet.path = "/unknown";
+        }
+        let is_dropped =
+            [from, to].iter().any(|id| self.faults.black_holes.contains(id)) && packet.is_large();
+        if is_dropped || (is_probe && self.earlier_release == Some(from)) {
+            return self.schedule(now, KEEP_ALIVE_MS, Event::Reset { call });
+        }
 
         if self.partitions_refuse && self.faults.cut.contains(&(from, to)) {
             return self.schedule(now, 1, Event::Refused { call });
@@ -387,7 +430,7 @@ impl Network {
                 }
 
                 if let Some(reply) = pending.reply.take() {
-                    if response.status().is_success() {
+                    if response.status().is_success() && !pending.is_probe {
                         let newest = self.last_contact.entry((from, by)).or_insert(sent_at);
                         *newest = sent_at.max(*newest);
                     }

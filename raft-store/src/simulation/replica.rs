@@ -127,6 +127,7 @@ pub(super) struct Replica {
     pub(super) disk: SimDisk,
     pub(super) dir: PathBuf,
     pub(super) retention: LogRetention,
+    pub(super) timing: Timing,
     /// Free disk space in bytes.
     pub(super) free_bytes: u64,
     pub(super) process: Option<Process>,
@@ -158,6 +159,7 @@ impl Replica {
             disk: SimDisk::new(seed),
             dir,
             retention,
+            timing: Timing::default(),
             free_bytes: AMPLE_FREE_BYTES,
             process: None,
             generation: 0,
@@ -211,7 +213,7 @@ impl Replica {
         let addr = SocketAddr::from(([10, 0, 0, u8::try_from(self.id).unwrap_or(0)], 7000));
         let mut config = Config::new(self.id, &self.dir, addr, peer(self.id));
         config.secret = Some("simulated".to_owned());
-        config.timing = Timing::default();
+        config.timing = self.timing;
         config.snapshot_every_entries = self.retention.snapshot_every;
         config.keep_entries = self.retention.keep_entries;
         config.disk = DISK_LIMITS;

@@ -41,6 +41,8 @@ pub(super) struct World {
     pub(super) replicas: BTreeMap<u64, Replica>,
     pub(super) next_id: u64,
     pub(super) clients: Clients,
+    /// Idle clients send their next request at a multiple of this time.
+    pub(super) request_interval_ms: u64,
     pub(super) checker: SharedChecker,
     pub(super) operator: Arc<Mutex<OperatorStats>>,
     active: Vec<ActiveFault>,
@@ -99,6 +101,7 @@ impl World {
             replicas,
             next_id: count + 1,
             clients: Clients::new(settings.clients, rng.next_u64()),
+            request_interval_ms: 1,
             checker: Arc::new(Mutex::new(InvariantChecker::default())),
             operator: Arc::default(),
             active: Vec::new(),
@@ -259,7 +262,7 @@ impl World {
 
     fn send_client_requests(&mut self) {
         let idle = self.clients.idle(self.now);
-        if idle.is_empty() {
+        if idle.is_empty() || !self.now.is_multiple_of(self.request_interval_ms) {
             return;
         }
 

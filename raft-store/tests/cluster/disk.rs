@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tepui_raft_store::{Config, DiskLevel, DiskLimits, ProposeError};
+use tepui_raft_store::{Config, DiskLevel, DiskLimits, Fault, ProposeError};
 use tepui_testkit::require_found;
 
 use crate::harness::{Cluster, TIMEOUT, commands, wait_until};
@@ -210,6 +210,11 @@ async fn a_failed_sync_stops_the_replica_but_not_the_cluster() {
     inject_faults(&cluster, victim, "");
     cluster.write("third").await;
     assert!(cluster.applied(victim).iter().all(|(_, text)| text != "third"));
+    wait_until("the cause to be known", || {
+        let fault = cluster.store(leader).health().members.get(&victim)?.fault;
+        (fault == Some(Fault::DiskFailed)).then_some(())
+    })
+    .await;
     cluster.shutdown(victim).await;
     cluster.start(victim).await;
     cluster.await_all_applied(&["first", "second", "third"].map(str::to_owned)).await;
