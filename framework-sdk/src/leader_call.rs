@@ -233,8 +233,7 @@ impl LeaderCaller {
                 Repeat::Idempotent => {
                     self.detector.abandon_if_replaced(&self.transport, &address, sending).await
                 }
-                // Abandoning it would turn a request that could not connect into an unknown outcome.
-                Repeat::Never => sending.await,
+                Repeat::Never => self.detector.abandon_if_stuck(&self.transport, &address, sending).await,
             };
             let response = match sent {
                 Ok(response) => response,

@@ -17,7 +17,7 @@ use tracing::debug;
 
 use crate::leader_watch::{LeaderWatcher, WatchEvent};
 use crate::master_list::MasterList;
-use crate::transport::{Request, SendError, Transport, TransportError};
+use crate::transport::{CONNECT_TIMEOUT, Request, SendError, Transport, TransportError};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.
 const STAGGER_DELAY: Duration = Duration::from_millis(100);
@@ -29,7 +29,9 @@ const STALE_LEADER_WINDOW: Duration = Duration::from_millis(300);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum interval at which another master is asked about the leader while a response is outstanding.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(400);
+/// How long a replaced leader has to report the outcome of a request that cannot be repeated.
+const OUTCOME_GRACE: Duration = Duration::from_secs(1);
 
 /// No master could name a leader.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -251,10 +253,36 @@ impl MasterDetector {
         leader: &str,
         request: impl Future<Output = Result<T, TransportError>>,
     ) -> Result<T, TransportError> {
+        self.abandon_for(leader, request, self.poll_for_successor(transport, leader)).await
+    }
+
+    /// The same for a request that cannot be repeated. It is abandoned later, so that a failure to connect or the
+    /// former leader's response does not turn into an unknown outcome.
+    pub(crate) async fn abandon_if_stuck<T>(
+        &self,
+        transport: &Transport,
+        leader: &str,
+        request: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        let successor = async {
+            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            let successor = self.poll_for_successor(transport, leader).await;
+            tokio::time::sleep(OUTCOME_GRACE).await;
+            successor
+        };
+        self.abandon_for(leader, request, successor).await
+    }
+
+    async fn abandon_for<T>(
+        &self,
+        leader: &str,
+        request: impl Future<Output = Result<T, TransportError>>,
+        successor: impl Future<Output = String>,
+    ) -> Result<T, TransportError> {
         tokio::select! {
             biased;
             response = request => response,
-            successor = self.poll_for_successor(transport, leader) => {
+            successor = successor => {
                 let reason = format!("{successor} is the new leader");
                 self.confirmed(&successor);
                 Err(TransportError::Unknown { address: leader.to_owned(), reason })

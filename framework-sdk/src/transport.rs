@@ -41,7 +41,7 @@ pub const LOCAL_READ: &str = "tepui-read";
 pub(crate) const TLS_MISMATCH: &str = "the TLS handshake failed";
 
 /// A connect timeout is treated like a refused connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default timeout for a complete response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body. The full state of a large cluster is a few hundred megabytes.

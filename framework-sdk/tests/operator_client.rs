@@ -241,6 +241,20 @@ async fn a_request_to_a_silent_leader_moves_to_its_successor() {
 }
 
 #[tokio::test]
+async fn a_request_that_cannot_be_repeated_ends_when_its_silent_leader_is_replaced() {
+    let silent = ScriptedMaster::start().await.unwrap();
+    let successor = ScriptedMaster::start().await.unwrap();
+    let client = client(&[&silent, &successor]).retry_timeout(HOUR);
+    client.caller().detector().confirmed(silent.address());
+    silent.freeze();
+
+    let request = Request::get("/health").answer_within(HOUR);
+    let calling = client.caller().call(&request, Repeat::Never, client.deadline());
+    let outcome = tokio::time::timeout(HANG_TIMEOUT, calling).await.unwrap();
+    assert!(matches!(outcome, Err(CallError::Unknown(_))), "{outcome:?}");
+}
+
+#[tokio::test]
 async fn a_lease_expires_when_renewals_fail() {
     let master = ScriptedMaster::start().await.unwrap();
     let mut renewals = 0;
