@@ -287,6 +287,7 @@ fn get_master(app: &App, view: &ReadView) -> response::GetMaster {
 /// Builds the GET_RAFT response of Tepui's operator API. It lives here with the other reads.
 pub(crate) fn get_raft(app: &App, view: &ReadView) -> operator::response::GetRaft {
     let status = app.replica.status();
+    let health = app.replica.health().members;
     let members = status.members.iter().map(|(id, (peer, voter))| operator::RaftMember {
         node_id: Some(*id),
         peer_addr: Some(peer.peer_addr.clone()),
@@ -294,6 +295,7 @@ pub(crate) fn get_raft(app: &App, view: &ReadView) -> operator::response::GetRaf
         voter: Some(*voter),
         matched_index: status.replication.get(id).copied().flatten(),
         feature_level: status.levels.get(id).copied(),
+        fault: health.get(id).and_then(|member| member.fault).map(|fault| fault.to_string()),
         silent: status.silent.contains(id).then_some(true),
         heard_ms_ago: status.heard.get(id).map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
     });

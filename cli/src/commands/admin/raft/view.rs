@@ -40,6 +40,9 @@ struct Row {
     heard_ms_ago: Option<u64>,
     /// Whether the leader has lost contact with it.
     silent: bool,
+    /// What the probes among the masters show to be wrong with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fault: Option<String>,
     /// Highest log index that the leader knows to be replicated to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     matched_index: Option<u64>,
@@ -180,6 +183,7 @@ impl Row {
         if unresponsive && let Some(index) = self.matched_index {
             notes.push(format!("log replicated at least to {index}"));
         }
+        notes.extend(self.fault.clone());
         notes.extend(self.error.clone());
         notes.join("; ")
     }
@@ -192,6 +196,7 @@ fn member_row(member: &RaftMember, leader: Option<&GetRaft>) -> Row {
         address: member.api_addr().to_owned(),
         peer_address: member.peer_addr.clone(),
         vote: Some(if member.voter() { "voter" } else { "learner" }),
+        fault: member.fault.clone(),
         // Only the leader has current values for these.
         heard_ms_ago: leader.and(member.heard_ms_ago),
         silent: leader.is_some() && member.silent(),
@@ -235,7 +240,7 @@ mod tests {
     fn each_row_merges_the_members_status_with_the_leaders_view() {
         let leaders = [
             RaftMember { silent: None, ..member(1, true, None) },
-            member(2, true, Some(12)),
+            RaftMember { fault: Some("its disk is slow".to_owned()), ..member(2, true, Some(12)) },
             member(3, true, Some(61_000)),
             member(4, false, None),
         ];
@@ -259,7 +264,7 @@ mod tests {
             assert!(words.iter().all(|word| lines[line].contains(word)), "{words:?} in\n{text}");
         };
         has(1, &["h1:5050", "h1:5060", "leader", "voter", "49"]);
-        has(2, &["h2:5050", "follower", "voter", "12 ms ago"]);
+        has(2, &["h2:5050", "follower", "voter", "12 ms ago", "its disk is slow"]);
         has(3, &["h3:5050", "unresponsive", "voter", "61 s ago", "log replicated at least to 43", "refused"]);
         has(4, &["h4:5050", "unresponsive", "learner", "none in this term"]);
         has(5, &["old:5050", "not a member", "refused"]);
