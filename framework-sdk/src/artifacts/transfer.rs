@@ -23,6 +23,8 @@ use crate::transport::{Answer, Request, Transport, TransportError};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// An upload is aborted if the master neither reads nor responds for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// While an upload stalls, the master is asked at this interval whether it still accepts it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long one master may report that it is busy or still copying.
 const PENDING_TIMEOUT: Duration = Duration::from_mins(15);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -127,14 +129,34 @@ async fn send_content(
     let reporter = progress.clone();
     let chunks = ReaderStream::with_capacity(input.take(bytes), CHUNK_BYTES);
     let body = reqwest::Body::wrap_stream(chunks.inspect(move |_| reporter.notify_one()));
-    let stalled = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
 
     let path = id.to_path();
     Ok(tokio::select! {
         response = transport.put(master, &path, bytes, body) => response,
-        () = stalled => Err(TransportError::Unknown {
-            address: master.to_owned(),
-            reason: format!("the upload made no progress for {STALL_TIMEOUT:?}"),
-        }),
+        outcome = Box::pin(watch_upload(transport, master, id, &progress)) => outcome,
+    })
+}
+
+/// Resolves when an upload is to be given up. A master whose link drops large packets can still refuse a small request.
+async fn watch_upload(
+    transport: &Transport,
+    master: &str,
+    id: ArtifactId,
+    progress: &Notify,
+) -> Result<Answer, TransportError> {
+    let check = Request::post(id.to_path(), MediaType::Json, Bytes::new()).answer_within(CHECK_INTERVAL);
+    let mut progress_at = Instant::now();
+
+    while progress_at.elapsed() < STALL_TIMEOUT {
+        if timeout(CHECK_INTERVAL, progress.notified()).await.is_ok() {
+            progress_at = Instant::now();
+        } else if let Ok(refusal @ Answer { status: 503, .. }) = transport.send(master, &check).await {
+            return Ok(refusal);
+        }
+    }
+
+    Err(TransportError::Unknown {
+        address: master.to_owned(),
+        reason: format!("the upload made no progress for {STALL_TIMEOUT:?}"),
     })
 }

@@ -10,6 +10,7 @@
 //! transfer      HTTP bodies to and from the disk, with timeouts
 //! replication   the quorum of an upload, and copying from other masters
 //! relay         serving an artifact that only other masters have
+//! impairment    when this master leaves requests to the others
 //! retention     what the registry refers to, and what may be deleted
 //! maintenance   the loops that collect, repair and scrub
 //! sync          repair on demand, for backups and membership changes
@@ -17,6 +18,7 @@
 
 mod disk;
 mod error;
+mod impairment;
 mod maintenance;
 mod owners;
 mod relay;

@@ -168,7 +168,9 @@ impl ArtifactStore {
         let members = self.replica.members().borrow().list.clone();
         let mut peers: Vec<_> = members.into_iter().filter(|(node, _)| *node != self.node_id).collect();
         peers.shuffle(&mut rand::rng());
-        peers.sort_by_key(|(node, _)| Some(*node) != source);
+        let health = self.replica.health().members;
+        let has_fault = |node: &NodeId| health.get(node).is_some_and(|member| member.fault.is_some());
+        peers.sort_by_key(|(node, _)| (has_fault(node), Some(*node) != source));
 
         let mut failure = ArtifactError::Missing;
         for (_, member) in peers {

@@ -16,7 +16,7 @@ pub(crate) struct CheckpointDisk {
     pub(super) root: PathBuf,
     /// Size of the latest Raft snapshot. The next one needs as much free space.
     pub(super) snapshot_bytes: AtomicU64,
-    work_dir: PathBuf,
+    pub(super) work_dir: PathBuf,
     log_reserve_bytes: u64,
 }
 

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::repair::{PassKind, report_fault};
 use super::store::{CheckpointStore, RegistryCatalog};
-use super::transfer::read_next;
+use super::transfer::{OpenFile, read_next};
 
 const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,6 +29,7 @@ impl CheckpointStore {
             self.collect_periodically(),
             self.repair_periodically(),
             self.check_presence_periodically(),
+            self.probe_periodically(),
             self.scrub_periodically()
         );
     }
@@ -94,7 +95,7 @@ impl CheckpointStore {
     }
 
     async fn scrub(&self, file: FileId) -> Result<(), Refusal> {
-        let mut reader = self.with_local(move |local, _, _| local.read(&file)).await?;
+        let mut reader = self.with_local(move |local, _, _| local.read(&file).map(OpenFile::new)).await?;
         while let Some((_, rest)) = read_next(reader).await? {
             reader = rest;
             sleep(SCRUB_PAUSE).await;

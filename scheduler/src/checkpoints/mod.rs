@@ -5,6 +5,7 @@
 //! disk          the directory `checkpoints/` in the work directory
 //! transfer      HTTP bodies to and from the disk
 //! peers         requests to the other masters
+//! probe         the test write that shows a faulty disk
 //! repair        one pass of anti-entropy
 //! maintenance   the loops that collect, repair and scrub
 //! ```
@@ -13,6 +14,7 @@ mod disk;
 mod maintenance;
 mod metrics;
 mod peers;
+mod probe;
 mod repair;
 mod store;
 mod transfer;

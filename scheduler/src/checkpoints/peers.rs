@@ -12,7 +12,7 @@ use tepui_checkpoints::protocol::{
     self, CHECKSUM_HEADER, Inventory, MASTER_HEADER, MasterView, PATH, RefusalBody,
 };
 use tepui_checkpoints::{Checksum, FileId, Refusal};
-use tepui_raft_store::NodeId;
+use tepui_raft_store::{Fault, NodeId};
 use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
@@ -48,6 +48,10 @@ impl PeerClient {
         addresses.extend(view.learners.clone());
         addresses.remove(&view.node);
 
+        // Such a master begins its responses, and would then hold up the pass for a long timeout with each.
+        let mut impaired = store.replica.health().members;
+        impaired.retain(|_, member| member.fault == Some(Fault::LargePackets));
+
         let builder =
             client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&store.tls), TimeoutPolicy::PerRequest)
                 .redirect(reqwest::redirect::Policy::none());
@@ -56,7 +60,7 @@ impl PeerClient {
             client: builder.build().map_err(unavailable)?,
             scheme: if store.tls.mode() == Mode::Off { "http" } else { "https" },
             token: derive_peer_token(store.secret.as_ref()),
-            silent: Mutex::default(),
+            silent: Mutex::new(impaired.into_keys().collect()),
         })
     }
 

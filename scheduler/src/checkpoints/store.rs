@@ -26,6 +26,9 @@ use crate::secret::Secret;
 /// Maximum number of large steps that are written at once, which bounds the data ahead of an fsync of the Raft log.
 const MAX_LARGE_STEPS: usize = 2;
 
+/// Bounds the threads that a hung disk can take from tokio's pool of 512, which the rest of the master needs too.
+static DISK_THREADS: Semaphore = Semaphore::const_new(320);
+
 pub(crate) struct CheckpointStore {
     pub(crate) local: Arc<LocalStore<CheckpointDisk>>,
     /// Writes since the last scrape that a bound on size has refused, and that the rate bound has delayed.
@@ -216,5 +219,10 @@ impl Catalog for RegistryCatalog<'_> {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    let permit = DISK_THREADS.acquire().await.map_err(io::Error::other)?;
+    let running = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    running.await.map_err(io::Error::other)?
 }

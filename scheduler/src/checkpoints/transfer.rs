@@ -67,7 +67,7 @@ impl CheckpointStore {
             let origin = record.as_ref().map_or(WriteOrigin::Repair, WriteOrigin::Client);
             match (local.begin_write(&file, checksum, origin, catalog, now)?, whole) {
                 (Some(writer), Some(chunks)) => writer.commit(&chunks).map(|()| None),
-                (writer, _) => Ok(writer),
+                (writer, _) => Ok(writer.map(OpenFile::new)),
             }
         });
         let Some(mut writer) = begun.await? else { return Ok(()) };
@@ -79,9 +79,9 @@ impl CheckpointStore {
             let _turn = if is_large { self.large_steps.acquire().await.ok() } else { None };
 
             if chunks.is_empty() || body.received >= checksum.bytes {
-                return run_blocking(move || writer.commit(&chunks)).await;
+                return run_blocking(move || writer.into_inner().commit(&chunks)).await;
             }
-            writer = run_blocking(move || writer.write_step(&chunks)).await?;
+            writer = run_blocking(move || writer.into_inner().write_step(&chunks).map(OpenFile::new)).await?;
         }
     }
 
@@ -93,26 +93,53 @@ impl CheckpointStore {
                 // A body that is cut short again would not tell the client why.
                 local.verify(&file)?;
             }
-            Ok((reader.read_chunk()?, reader))
+            let first = reader.read_chunk()?;
+            Ok((reader.checksum(), first, (!reader.is_finished()).then(|| OpenFile::new(reader))))
         });
-        let (first, reader) = opened.await?;
 
-        let checksum = reader.checksum();
-        if reader.is_finished() {
+        let (checksum, first, rest) = opened.await?;
+        let Some(reader) = rest else {
             return Ok((checksum, first.into()));
-        }
+        };
         let chunks = stream::iter([Ok(first)]).chain(stream::try_unfold(reader, read_next));
         Ok((checksum, Body::from_stream(chunks)))
     }
 }
 
-pub(super) async fn read_next(
-    mut reader: CopyReader<CheckpointDisk>,
-) -> Result<Option<(Vec<u8>, CopyReader<CheckpointDisk>)>, Refusal> {
-    if reader.is_finished() {
-        return Ok(None);
+/// An open copy in an async task. Dropping one may delete it or free its blocks, which is left to a blocking thread.
+pub(super) struct OpenFile<T: Send + 'static>(Option<T>);
+
+type OpenReader = OpenFile<CopyReader<CheckpointDisk>>;
+
+impl<T: Send + 'static> OpenFile<T> {
+    pub(super) fn new(file: T) -> Self {
+        Self(Some(file))
     }
-    run_blocking(move || Ok(Some((reader.read_chunk()?, reader)))).await
+
+    fn into_inner(mut self) -> T {
+        self.0.take().expect("the file is taken only by consuming its holder")
+    }
+}
+
+impl<T: Send + 'static> Drop for OpenFile<T> {
+    fn drop(&mut self) {
+        if let Some(file) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn_blocking(move || drop(file));
+        }
+    }
+}
+
+pub(super) async fn read_next(reader: OpenReader) -> Result<Option<(Vec<u8>, OpenReader)>, Refusal> {
+    run_blocking(move || {
+        let mut reader = reader.into_inner();
+        if reader.is_finished() {
+            return Ok(None);
+        }
+        Ok(Some((reader.read_chunk()?, OpenFile::new(reader))))
+    })
+    .await
 }
 
 /// Discards the rest of a body, because a client that is still sending would miss the response.

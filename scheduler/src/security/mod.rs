@@ -359,7 +359,9 @@ pub(crate) async fn maintain(app: Arc<App>) {
             Ok(()) = role.changed() => {}
             () = tokio::time::sleep(CHECK_INTERVAL), if mode != Mode::Off => {}
             _ = reloads.tick() => {
-                if let Err(error) = app.security.load_operator_certificate() {
+                let security = app.security.clone();
+                let reload = tokio::task::spawn_blocking(move || security.load_operator_certificate());
+                if let Ok(Err(error)) = reload.await {
                     tracing::warn!(%error, "failed to reload --tls-cert; keeping the previous certificate");
                 }
                 app.stop.run_until_cancelled(Box::pin(postdated.expire(&app, is_serving))).await;

@@ -29,15 +29,23 @@ use crate::secret::Secret;
 
 /// Handles one request.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
+    if caller.is_client() {
+        let method = request.method();
+        let action = if method == Method::GET { Action::DownloadArtifacts } else { Action::UploadArtifacts };
+        caller.authorize_all(app, action, &[], &format!("{method} {}", request.uri().path()))?;
+    }
+
+    tokio::select! {
+        biased;
+        error = app.artifacts.wait_for_impairment() => Err(error.into()),
+        response = Box::pin(serve(app, request, caller)) => response,
+    }
+}
+
+async fn serve(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let (head, body) = request.into_parts();
     let store = &app.artifacts;
     let query = head.uri.query();
-    if caller.is_client() {
-        let action =
-            if head.method == Method::GET { Action::DownloadArtifacts } else { Action::UploadArtifacts };
-        caller.authorize_all(app, action, &[], &format!("{} {}", head.method, head.uri.path()))?;
-    }
-
     let node = parse_number(query, "node")?;
     let id = parse_id(&head.uri).ok_or_else(|| {
         HttpError::bad_request("expecting the path to end with a SHA-256 of 64 lowercase hexadecimal digits")
