@@ -12,7 +12,8 @@ use crate::context::{Context, Deadlines};
 use crate::exits::Exit;
 use crate::job::{Job, MAX_MESSAGE_BYTES};
 use crate::placement::may_prepare;
-use crate::spec::JobKind;
+use crate::service::is_pinned;
+use crate::spec::{JobKind, JobSpec};
 use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
 use crate::task_info::passes_checks;
 
@@ -20,6 +21,8 @@ use crate::task_info::passes_checks;
 pub(crate) const RETRY_INTERVAL_MS: u64 = 15_000;
 /// Time that implicit reconciliation gets after a subscription, before tasks are reconciled by ID.
 const RECONCILE_DELAY_MS: u64 = 2_000;
+/// Time that an agent has to report the end of a task after its `timeout` and grace period.
+const TIMEOUT_MARGIN_MS: u64 = 30_000;
 const MAX_TERMINATED_TASKS: usize = 20;
 /// Preemptions with the same cause within this time share one event.
 const PREEMPTION_EVENT_INTERVAL_MS: u64 = 60_000;
@@ -36,6 +39,8 @@ pub(crate) struct Task {
     pub(crate) unreachable_at_ms: Option<u64>,
     /// The masters have reported its agent as silent.
     is_silent: bool,
+    /// It counts as lost, but was the last instance that served. It is not killed while nothing can replace it.
+    pub(crate) is_last_resort: bool,
     /// When it was last reported again after being silent or unreachable.
     pub(crate) returned_at_ms: u64,
     /// When it last turned unhealthy, or else when this driver launched or recovered it.
@@ -92,6 +97,13 @@ pub(crate) fn parse_task_id(id: &str) -> Option<(&str, u32, u64)> {
 /// Returns whether no report of a task is stored, and the masters have no record of it either.
 fn is_unknown_launch(task: &TaskRecord, status: &TaskStatus) -> bool {
     !task.delivered && TaskOutcome::of_status(status).cause() == Cause::NotInRegistry
+}
+
+/// Returns for how long a task can run before its agent must have reported its end.
+fn find_report_limit_ms(spec: &JobSpec) -> Option<u64> {
+    let grace_ms = spec.task.kill_grace_period_ms.unwrap_or(0);
+    let lease_ms = spec.task.spark.map_or(0, |driver| driver.lease_ms);
+    Some([grace_ms, lease_ms, TIMEOUT_MARGIN_MS].into_iter().fold(spec.task.timeout_ms?, u64::saturating_add))
 }
 
 fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
@@ -166,6 +178,11 @@ impl Job {
     }
 
     pub(crate) fn on_update(&mut self, context: &mut Context, launch: u64, status: &TaskStatus) {
+        let has_no_substitute = status.state().is_unreachable()
+            && self.is_service()
+            && !is_pinned(self.spec())
+            && !self.tasks.iter().any(|(other, task)| *other != launch && task.is_serving());
+
         let Some(task) = self.tasks.get_mut(&launch) else { return };
         // A launch that may have been only prepared is no attempt, whatever has become of its agent.
         let may_be_unsent =
@@ -201,6 +218,7 @@ impl Job {
         }
 
         task.confirmed = true;
+        task.is_last_resort &= state.is_unreachable();
         task.unreachable_at_ms = state.is_unreachable().then(|| task.unreachable_at_ms.unwrap_or(now_ms));
         if status.reason() != Reason::Reconciliation {
             task.message = truncate(status.message(), MAX_MESSAGE_BYTES).into_owned();
@@ -221,7 +239,7 @@ impl Job {
         let passes = passes_checks(&spec.task, status, record.healthy_at_ms.is_some());
         let is_healthy = spec.kind == JobKind::Service && is_running && passes;
         // A task that outlasts a partition keeps its verdict, which its next update may not repeat.
-        if !state.is_unreachable() || spec.task.persistent_volumes.is_empty() {
+        if !state.is_unreachable() || (spec.task.persistent_volumes.is_empty() && !has_no_substitute) {
             record.healthy_at_ms = is_healthy.then(|| record.healthy_at_ms.unwrap_or(now_ms));
         }
 
@@ -276,9 +294,22 @@ impl Job {
             && let Some(since_ms) = task.unreachable_at_ms
             && deadlines.has_elapsed(since_ms, spec.unreachable_timeout_ms())
         {
-            // The masters deliver the kill if the agent returns.
+            if !task.is_listed() {
+                return self.give_up_task(context, launch);
+            }
+            task.is_last_resort = true;
+        }
+
+        // The agent enforces the timeout, but cannot report that without its disk or its network.
+        if task.confirmed
+            && let Some(limit_ms) = find_report_limit_ms(spec)
+            && let Some(running_at_ms) = task.record.running_at_ms
+            && deadlines.has_elapsed(running_at_ms.max(task.launched_at_ms), limit_ms)
+            && deadlines.has_elapsed(subscribed_at_ms, TIMEOUT_MARGIN_MS)
+        {
             context.outbox.effects.push(calls::kill(reference()));
-            return self.end_task(context, launch, TaskEnd::Lost, "its agent is unreachable");
+            let message = "its timeout has passed, and its agent has not reported its end";
+            return self.end_task(context, launch, TaskEnd::Failed, message);
         }
 
         // Ask the masters about a task whose state is in doubt.
@@ -306,6 +337,26 @@ impl Job {
         }
 
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
+    }
+
+    /// Forgets a task on an unreachable agent. The masters deliver the kill if the agent returns.
+    fn give_up_task(&mut self, context: &mut Context, launch: u64) {
+        let Some(task) = self.tasks.get(&launch) else { return };
+        let reference = calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
+        context.outbox.effects.push(calls::kill(reference));
+        self.end_task(context, launch, TaskEnd::Lost, "its agent is unreachable");
+    }
+
+    /// Gives up the instances that were kept as a last resort, once another one has been placed.
+    pub(crate) fn give_up_replaced(&mut self, context: &mut Context) {
+        if self.tasks.values().all(|task| task.is_unheard() || task.record.stop.is_some()) {
+            return;
+        }
+
+        let kept = self.tasks.values().filter(|task| task.is_last_resort);
+        for launch in kept.map(|task| task.record.launch).collect::<Vec<_>>() {
+            self.give_up_task(context, launch);
+        }
     }
 
     pub(crate) fn end_task(&mut self, context: &mut Context, launch: u64, outcome: TaskEnd, message: &str) {

@@ -99,6 +99,7 @@ impl Job {
 
     /// Returns how many tasks can start now.
     pub(crate) fn advance_service(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
+        self.give_up_replaced(context);
         self.check_transfers(context, deadlines);
         self.look_for_unclaimed_volumes(context, deadlines);
         self.check_pins(context, deadlines);

@@ -77,6 +77,7 @@ impl Job {
         for task in listed.chain(self.tasks.values().filter(|task| !task.is_listed())) {
             match by_index.get_mut(&task.record.index) {
                 Some((_, has_stopping_task)) if task.record.stop.is_some() => *has_stopping_task = true,
+                Some(_) if task.is_last_resort => {}
                 Some((instances, _)) => instances.push(self.observe_task(context, task, deadlines)),
                 None => surplus.push(task.record.launch),
             }

@@ -473,3 +473,47 @@ fn the_status_names_the_secrets_that_a_restart_needs() {
     spec.task.secrets = vec!["token,file=database".to_owned(), "key,file=data/key".to_owned()];
     assert_eq!(spec.validate().unwrap_err().key, "secrets[1]");
 }
+
+#[test]
+fn the_last_instance_on_an_unreachable_agent_is_killed_only_once_it_has_a_successor() {
+    let mut cluster = start(2, &web(1, "one"));
+    let (id, agent) = cluster.instance(0);
+    cluster.closed = ["h0", "h1"].map(str::to_owned).into();
+    for restarts in [false, true] {
+        cluster.silence(&id, TaskState::TaskUnreachable);
+        if restarts {
+            cluster.restart();
+            cluster.silence(&id, TaskState::TaskUnreachable);
+        }
+        cluster.advance(60_000);
+        assert_eq!(cluster.status("web").summary.counts.healthy, 0);
+
+        cluster.hear(&id);
+        assert_eq!(cluster.watch(STEP_MS), 1);
+        assert_eq!(cluster.instance(0).0, id);
+    }
+
+    cluster.closed = [agent.clone()].into();
+    cluster.silence(&id, TaskState::TaskUnreachable);
+    cluster.advance(STEP_MS);
+    assert_eq!(cluster.tasks.len(), 1);
+    assert_ne!(cluster.instance(0).1, agent);
+}
+
+#[test]
+fn a_timeout_fires_although_the_agent_reports_nothing() {
+    for is_unreachable in [false, true] {
+        let mut spec = JobSpec { lost_after_ms: 3_600_000, retries: 0, ..job("a", JobKind::Batch, 1, 1.0) };
+        spec.task.timeout_ms = Some(10_000);
+        let mut cluster = TestCluster { loses_kills: true, ..TestCluster::new(1, 4) };
+        cluster.run(&spec);
+        if is_unreachable {
+            cluster.silence("a.1.0.1", TaskState::TaskUnreachable);
+        }
+
+        cluster.advance(39_000);
+        assert_ne!(cluster.state("a"), JobState::Failed);
+        cluster.advance(2_000);
+        assert_eq!(cluster.state("a"), JobState::Failed);
+    }
+}
