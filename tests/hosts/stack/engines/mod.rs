@@ -9,7 +9,7 @@ mod scenario;
 use std::path::PathBuf;
 
 pub use gap::Gap;
-pub use scenario::{Gaps, run};
+pub use scenario::{Gaps, HostFault, run, run_with_fault};
 use tepui_testkit::{Prerequisite, require, require_found};
 
 /// A stream, and how to follow its processes.

@@ -37,6 +37,15 @@ const DRIVER_READY_TEXT: &str = "subscribed to ";
 /// The precision of the gap's parts.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What happens to a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostFault {
+    PowerCut,
+    HungDisk,
+    /// Its links drop the packets above 1,400 bytes.
+    BlackHole,
+}
+
 /// The result of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Gaps {
@@ -53,14 +62,24 @@ pub async fn run(
     application: &'static Application,
     installations: &Installations,
 ) -> anyhow::Result<Gaps> {
-    let agent_flags = "--image-dir /run/shared --image-pulls=false";
-    let cluster = HostCluster::deploy_with(site, Deployment { agent_flags, ..Deployment::default() }).await?;
-    let terminal = Terminal::open(site, &cluster)?;
-
-    let mut scenario =
-        Scenario { application, cluster, terminal, offered: ALL_HOSTS.into(), began_at: Instant::now() };
-    scenario.install(installations)?;
+    let mut scenario = Box::pin(Scenario::deploy(site, application, installations, false)).await?;
     let outcome = Box::pin(scenario.run()).await;
+    outcome.with_context(|| scenario.cluster.describe())
+}
+
+/// Runs an application through one fault of its driver's host, which stays until after the recount.
+///
+/// # Errors
+/// As for [`run`], or if `tepui status` does not name the host.
+pub async fn run_with_fault(
+    site: &Arc<Site>,
+    application: &'static Application,
+    installations: &Installations,
+    fault: HostFault,
+) -> anyhow::Result<()> {
+    let has_drives = fault == HostFault::HungDisk;
+    let mut scenario = Box::pin(Scenario::deploy(site, application, installations, has_drives)).await?;
+    let outcome = Box::pin(scenario.run_with_fault(fault)).await;
     outcome.with_context(|| scenario.cluster.describe())
 }
 
@@ -74,6 +93,24 @@ struct Scenario {
 }
 
 impl Scenario {
+    async fn deploy(
+        site: &Arc<Site>,
+        application: &'static Application,
+        installations: &Installations,
+        has_drives: bool,
+    ) -> anyhow::Result<Self> {
+        let agent_flags = "--image-dir /run/shared --image-pulls=false";
+        let cluster =
+            HostCluster::deploy_with(site, Deployment { agent_flags, has_drives, ..Deployment::default() })
+                .await?;
+        let terminal = Terminal::open(site, &cluster)?;
+
+        let scenario =
+            Self { application, cluster, terminal, offered: ALL_HOSTS.into(), began_at: Instant::now() };
+        scenario.install(installations)?;
+        Ok(scenario)
+    }
+
     fn install(&self, installations: &Installations) -> anyhow::Result<()> {
         let terminal = &self.terminal.host;
         let engine = installations.engines.join(self.application.engine).canonicalize()?;
@@ -107,14 +144,36 @@ impl Scenario {
         self.run_step("wait_for_services").await?;
         self.wait_for_workers().await?;
 
-        let driver = self.cut_driver().await?;
+        let driver = self.break_driver_host(HostFault::PowerCut).await?;
+        self.recount().await?;
+        Ok(Gaps { leader, driver })
+    }
+
+    async fn run_with_fault(&mut self, fault: HostFault) -> anyhow::Result<()> {
+        self.start_services().await?;
+        self.submit().await?;
+        self.offer_only(&ALL_HOSTS).await?;
+
+        self.break_driver_host(fault).await?;
+        let host = self.cluster.hosts[DRIVER_HOST].address();
+        let is_named = async || {
+            let status: serde_json::Value =
+                serde_json::from_str(&self.terminal.administer("status -o json").await?)?;
+            anyhow::ensure!(status["problems"].to_string().contains(&host), "{status}");
+            Ok(())
+        };
+        wait_for("a problem that names the host", is_named).await?;
+        self.recount().await
+    }
+
+    async fn recount(&self) -> anyhow::Result<()> {
         let recount = self.run_step("recount").await?;
         self.report(recount.trim());
 
         let drivers = self.cluster.operator.get_drivers(Some(DRIVER_NAME)).await?;
         let generation = drivers.first().context("the driver is gone")?.generation();
-        anyhow::ensure!(generation == 2, "one cut of the driver's host led to generation {generation}");
-        Ok(Gaps { leader, driver })
+        anyhow::ensure!(generation == 2, "one fault of the driver's host led to generation {generation}");
+        Ok(())
     }
 
     async fn start_services(&mut self) -> anyhow::Result<()> {
@@ -168,7 +227,7 @@ impl Scenario {
         let driver = self.find_driver().await?;
         anyhow::ensure!(self.find_host(&driver) == Some(DRIVER_HOST), "the driver has moved: {driver:?}");
 
-        let gap = self.cut_power(LEADER_HOST).await?;
+        let gap = self.break_host(LEADER_HOST, HostFault::PowerCut).await?;
         self.report(&format!("power cut of the leader's host: {gap}"));
         anyhow::ensure!(self.find_driver().await?.task_id == driver.task_id, "the driver was restarted");
 
@@ -176,36 +235,53 @@ impl Scenario {
         Ok(gap)
     }
 
-    async fn cut_driver(&mut self) -> anyhow::Result<Gap> {
+    async fn break_driver_host(&mut self, fault: HostFault) -> anyhow::Result<Gap> {
         self.move_leader(STABLE_HOST).await?;
         let driver = self.find_driver().await?;
         anyhow::ensure!(self.find_host(&driver) == Some(DRIVER_HOST), "the driver has moved: {driver:?}");
 
-        let gap = self.cut_power(DRIVER_HOST).await?;
-        self.report(&format!("power cut of the driver's host: {gap}"));
+        let gap = self.break_host(DRIVER_HOST, fault).await?;
+        self.report(&format!("{fault:?} on the driver's host: {gap}"));
         Ok(gap)
     }
 
-    /// Cuts the power of a host with a worker, and follows the replacements until the stream has resumed.
-    async fn cut_power(&mut self, victim: usize) -> anyhow::Result<Gap> {
+    /// Breaks a host, and follows the replacements until the stream has resumed.
+    async fn break_host(&mut self, victim: usize, fault: HostFault) -> anyhow::Result<Gap> {
         let before = self.cluster.list_tasks().await?;
         let loses = |prefix: &str| {
             before.iter().any(|task| get_id(task).starts_with(prefix) && self.find_host(task) == Some(victim))
         };
         let loses_driver = loses(DRIVER_PREFIX);
-        anyhow::ensure!(loses(self.application.worker_prefix), "the host has no worker");
+        anyhow::ensure!(
+            fault != HostFault::PowerCut || loses(self.application.worker_prefix),
+            "the host has no worker"
+        );
         let old_ids: BTreeSet<&str> = before.iter().map(get_id).collect();
 
-        self.cluster.hosts[victim].unplug()?;
+        let host = &mut self.cluster.hosts[victim];
+        match fault {
+            HostFault::PowerCut => host.unplug()?,
+            HostFault::HungDisk => host.drive()?.hang()?,
+            HostFault::BlackHole => host.drop_packets_above(1400)?,
+        }
         let cut_at = Instant::now();
-        let cut_at_ms = unix_time_ms();
-        self.cluster.hosts[victim].power_off()?;
+        let mut stale_until_ms = unix_time_ms();
+        if fault == HostFault::PowerCut {
+            host.power_off()?;
+        }
 
         let max_lease = Duration::from_secs(self.application.exclusive_lease_secs);
         let mut lease = Duration::ZERO;
         let mut driver = Startup::default();
         let mut worker = Startup::default();
-        while self.read_newest_output_ms() <= cut_at_ms {
+        // A driver on a host that is still alive may produce output until it is replaced.
+        let mut has_old_driver = fault != HostFault::PowerCut;
+        while has_old_driver || self.read_newest_output_ms() <= stale_until_ms {
+            if has_old_driver && driver.ready.is_some() {
+                has_old_driver = false;
+                stale_until_ms = unix_time_ms();
+            }
+
             anyhow::ensure!(cut_at.elapsed() < STEP_TIMEOUT, "no output resumed: {driver:?}, {worker:?}");
             if loses_driver && driver.placed.is_none() {
                 let now = cut_at.elapsed();
@@ -213,7 +289,7 @@ impl Scenario {
             }
 
             // A master that does not respond in time is asked again in the next round.
-            if worker.running.is_none() || worker.ready.is_none() {
+            if has_old_driver || worker.running.is_none() || worker.ready.is_none() {
                 let tasks = self.cluster.list_tasks().await.unwrap_or_default();
                 for task in tasks.iter().filter(|task| !old_ids.contains(get_id(task))) {
                     if get_id(task).starts_with(DRIVER_PREFIX) {
