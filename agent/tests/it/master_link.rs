@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use tepui_agent::Secret;
+use tepui_proto::observation::{Observation, ProbeRequest, Subject};
 use tepui_proto::tepui::agent_link::{call, event};
+use tepui_proto::tepui::masters::News;
+use tepui_proto::tepui::observation::probe_request::Peer;
 use tepui_proto::v1::TaskState;
 
 use crate::fixture::{TestAgent, wait_for};
@@ -189,4 +192,29 @@ async fn an_agent_rejected_by_a_leader_that_is_not_last_in_its_list_backs_off() 
     wait_for("many attempts", || (leader.registrations().len() >= 40).then_some(())).await;
     // The expected total is 4 ± 0.4 s.
     assert!(start.elapsed() > Duration::from_millis(2_000), "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn an_idle_agent_reports_lost_large_packets_to_all_masters_and_probes_on_request() {
+    let leader = Master::start().await;
+    let standby = Master::start().await;
+    let news = News { leader: Some(leader.address.clone()), check_interval_ms: Some(500), ..News::default() };
+    leader.publish(News { serving: Some(true), epoch: Some(1), ..news.clone() });
+    leader.set_drops_large_checks(true);
+    standby.publish(news);
+    let agent = TestAgent::start_with(vec![leader.address.clone(), standby.address.clone()], |_| {}).await;
+
+    let waits_for_leader = |observation: &Observation| {
+        observation.waits.iter().any(|wait| wait.target == Some(Subject::Leader.to_target()))
+    };
+    leader.observation(waits_for_leader).await;
+    standby.observation(waits_for_leader).await;
+    leader.ping().await;
+
+    leader.set_drops_large_checks(false);
+    let peer = Peer { agent_id: Some("peer".to_owned()), address: Some(agent.address.clone()) };
+    leader.send(event::Type::Ping, |event| event.probe = Some(ProbeRequest { peers: vec![peer] })).await;
+    for subject in [Subject::Agent("peer".to_owned()), Subject::Leader, Subject::OwnDisk] {
+        leader.observation(|observation| observation.reached.contains(&subject.to_target())).await;
+    }
 }

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message;
 use tepui_proto::dns::zone::{self, ZoneUpdate};
+use tepui_proto::observation::Observation;
 use tepui_proto::recordio;
-use tepui_proto::tepui::agent_link::{Call, Event, call, event};
+use tepui_proto::tepui::agent_link::{Call, Check, Event, call, event};
 use tepui_proto::tepui::masters::News;
 use tepui_proto::v1;
 use tepui_std_ext::sync::lock;
@@ -66,6 +67,9 @@ struct MasterState {
     blocked: bool,
     /// Number of calls in each request on a stream.
     batch_sizes: Vec<usize>,
+    /// Never respond to a check with padding.
+    drops_large_checks: bool,
+    observations: VecDeque<Observation>,
 }
 
 impl Master {
@@ -91,6 +95,8 @@ impl Master {
             rejects: false,
             blocked: false,
             batch_sizes: Vec::new(),
+            drops_large_checks: false,
+            observations: VecDeque::new(),
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() });
         let router = Router::new().fallback(handle).with_state(shared.clone());
@@ -149,6 +155,15 @@ impl Master {
     pub(crate) fn set_zone(&self, zone: ZoneUpdate) {
         self.state().zone = Some(zone);
         self.shared.changed.notify_waiters();
+    }
+
+    pub(crate) fn set_drops_large_checks(&self, drops: bool) {
+        self.state().drops_large_checks = drops;
+    }
+
+    /// Consumes observations up to one that matches.
+    pub(crate) async fn observation(&self, matches: impl Fn(&Observation) -> bool) -> Observation {
+        self.until(|state| std::iter::from_fn(|| state.observations.pop_front()).find(&matches)).await
     }
 
     pub(crate) fn reject_agents(&self) {
@@ -313,6 +328,9 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
     if parts.uri.path() == zone::PATH {
         return transfer_zone(&shared, parts.uri.query().unwrap_or_default()).await;
     }
+    if parts.uri.path() == "/tepui/v1/agent-check" {
+        return check_link(&shared, body).await;
+    }
     assert_eq!(parts.uri.path(), "/tepui/v1/agent");
     let mut call = Call::decode(to_bytes(body, usize::MAX).await.unwrap()).unwrap();
     let more = std::mem::take(&mut call.more);
@@ -328,6 +346,18 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
     };
     shared.changed.notify_waiters();
     response
+}
+
+async fn check_link(shared: &Shared, body: Body) -> Response {
+    let check = Check::decode(to_bytes(body, usize::MAX).await.unwrap_or_default()).unwrap();
+    let is_dropped = check.padding.is_some() && lock(&shared.state).drops_large_checks;
+    if is_dropped {
+        return std::future::pending().await;
+    }
+
+    lock(&shared.state).observations.extend(check.observation.clone());
+    shared.changed.notify_waiters();
+    check.padding().to_vec().into_response()
 }
 
 async fn transfer_zone(shared: &Shared, query: &str) -> Response {
