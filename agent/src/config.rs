@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tepui_agent_core::ReconfigurationPolicy;
 use tepui_proto::connections::Bounds;
+use tepui_proto::internal_ports::InternalPorts;
 use tepui_proto::origin::Origin;
 
 use crate::containerizer::NetworkOptions;
@@ -151,6 +152,8 @@ pub struct Config {
     pub ip: IpAddr,
     /// Port to listen on; 0 picks a free one.
     pub port: u16,
+    /// Ports on which the processes of a job listen for each other, if not the default ones.
+    pub internal_ports: Option<InternalPorts>,
     /// Hostname shown in offers. Defaults to the IP address.
     pub hostname: Option<String>,
     /// Work directory, where the agent keeps its identity and its tasks.
@@ -214,6 +217,7 @@ impl Config {
             masters,
             ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 5051,
+            internal_ports: None,
             hostname: None,
             work_dir: work_dir.into(),
             resources: None,

@@ -52,6 +52,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("domain", config.domain.as_ref().and_then(|domain| serde_json::to_string(domain).ok())),
         ("host_reserve", config.host_reserve.clone()),
         ("image_dir", config.image_dir.as_ref().map(|path| path.display().to_string())),
+        ("internal_ports", config.internal_ports.map(|range| range.to_string())),
         ("frameworks_home", config.frameworks_home.as_ref().map(|path| path.display().to_string())),
         ("network_cni_config_dir", config.network.config_dir.as_ref().map(|path| path.display().to_string())),
         ("hostname", config.hostname.clone()),

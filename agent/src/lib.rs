@@ -25,6 +25,7 @@ mod gc;
 mod group_task;
 mod http;
 mod images;
+mod internal_ports;
 mod isolation;
 mod kernel_files;
 mod layout;

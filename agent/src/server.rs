@@ -94,6 +94,8 @@ impl Server {
 
         let (handle, receivers) = LoopHandle::new();
         let tracker = TaskTracker::new();
+        let internal_ports = crate::internal_ports::select(config.internal_ports, host, &info.resources);
+        let config = Config { internal_ports, ..config };
         let startup = Startup {
             advertised: SocketAddr::new(host, address.port()),
             images: ImageStore::new(
@@ -243,7 +245,10 @@ struct CoreTasks {
 impl Startup {
     fn serve_http(&self, listener: TcpListener, address: SocketAddr) -> http::App {
         let Self { config, handle, stats, tracker, stop_external, .. } = self;
+        let listen =
+            |range| crate::internal_ports::start_probe_listener(range, config.ip, tracker, stop_external);
         let settings = http::HttpSettings {
+            probe_port: config.internal_ports.and_then(listen),
             layout: self.layout.clone(),
             address: self.advertised,
             flags: flags::flags(config, address),
@@ -546,6 +551,7 @@ fn containerizer_settings(
     Ok(ContainerizerSettings {
         layout,
         endpoint: advertised.to_string(),
+        internal_ports: config.internal_ports,
         executable: executable(config)?.display().to_string(),
         shim_command: shim_command(config)?,
         timers: config.timers.clone(),

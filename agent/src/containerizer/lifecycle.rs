@@ -58,6 +58,7 @@ pub(crate) struct ContainerizerSettings {
     pub(crate) layout: Layout,
     /// `ip:port` of the agent.
     pub(crate) endpoint: String,
+    pub(crate) internal_ports: Option<tepui_proto::internal_ports::InternalPorts>,
     /// Path of the agent's executable, passed to tasks.
     pub(crate) executable: String,
     pub(crate) shim_command: Vec<OsString>,

@@ -70,6 +70,8 @@ pub(crate) struct HttpSettings {
     pub(crate) layout: Layout,
     /// The agent's advertised address.
     pub(crate) address: SocketAddr,
+    /// The internal port on which the agent accepts the probes of other agents.
+    pub(crate) probe_port: Option<u16>,
     pub(crate) flags: Vec<(String, String)>,
     pub(crate) origin: Origin,
     pub(crate) log_file: Option<PathBuf>,

@@ -102,6 +102,9 @@ pub(crate) fn variables(
     variables.extend(known_hosts_variable(&request.command));
     let requested = request.command.environment.iter().flat_map(|environment| &environment.variables);
     variables.extend(requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
+    if let Some(range) = settings.internal_ports {
+        crate::internal_ports::add_variables(range, request.image.is_some(), &mut variables);
+    }
 
     // These come last so that they cannot be overridden: they identify the container's processes.
     variables.extend(marker_variables(settings, &request.container_id));
@@ -159,6 +162,7 @@ mod tests {
             timers: Timers::default(),
             secrets: Default::default(),
             dns: None,
+            internal_ports: None,
             security: Security::open(&Config::new(Vec::new(), dir), watch::channel(Vec::new()).1).unwrap(),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_agent::{Config, Isolation, LogLevelSetter, NetworkOptions, ReconfigurationPolicy, Secret, Server};
+use tepui_proto::internal_ports::InternalPorts;
 use tepui_proto::v1::DomainInfo;
 use tepui_sdk::environment::parse_masters;
 
@@ -35,6 +36,10 @@ pub struct AgentArgs {
     /// Port to listen on. 0 picks a free port and writes it to endpoint.json in the work directory.
     #[arg(long, default_value_t = 5051)]
     port: u16,
+    /// Ports on which the processes of a stream, Spark, Flink or Dask job listen for each other. Use the same range on
+    /// all agents [default: 32001-32767, or any free port on loopback].
+    #[arg(long, value_name = "FIRST-LAST")]
+    internal_ports: Option<InternalPorts>,
     /// Hostname to advertise in offers [default: the --ip address].
     #[arg(long, value_name = "HOST")]
     hostname: Option<String>,
@@ -264,6 +269,7 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     let mut config = Config::new(parse_masters(&args.masters), &args.work_dir);
     config.ip = args.ip;
     config.port = args.port;
+    config.internal_ports = args.internal_ports;
     config.hostname = args.hostname.clone();
     config.resources = args.resources.clone();
     config.host_reserve.clone_from(&args.host_reserve);

@@ -1,16 +1,19 @@
 //! Environment variables of driver and executor tasks. `TEPUI_JOB` holds the job's TOML in base64; drivers may also get
 //! start options.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tepui_proto::internal_ports::{self, InternalPorts};
 use tepui_proto::stream_status::{JOB_VARIABLE, PUBLISH_ONLY_VARIABLE};
 use tepui_sdk::environment::{CA_CERT, DriverEnvironment, MASTERS, REGISTER_TOKEN, parse_masters};
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
+use tokio::net::TcpListener;
 use tracing::warn;
 
 use crate::language::job::{Job, Signature};
@@ -209,6 +212,21 @@ pub(crate) async fn own_address() -> IpAddr {
             Ipv4Addr::LOCALHOST.into()
         }
     }
+}
+
+/// Listens for the job's other processes, on one of the agent's internal ports.
+pub(crate) async fn listen_for_peers(ip: IpAddr) -> io::Result<TcpListener> {
+    let text = std::env::var(internal_ports::VARIABLE).unwrap_or_default();
+    if let Ok(range) = text.parse::<InternalPorts>() {
+        for port in range.candidates(rand::random()) {
+            match TcpListener::bind((ip, port)).await {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                result => return result,
+            }
+        }
+        warn!(%range, "all internal ports are in use, and a firewall may block any other; widen --internal-ports");
+    }
+    TcpListener::bind((ip, 0)).await
 }
 
 #[cfg(test)]

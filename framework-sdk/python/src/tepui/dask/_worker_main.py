@@ -22,6 +22,8 @@ async def run() -> None:
             tls |= json.loads((sandbox / "dask-tls.json").read_bytes())
         options["security"] = Security(require_encryption=True, **tls)
     options.setdefault("local_directory", str(sandbox))
+    if ports := os.environ.get("TEPUI_INTERNAL_PORTS"):
+        options.setdefault("port", ports.replace("-", ":"))
 
     worker = await Worker(**options)
     retirements = []

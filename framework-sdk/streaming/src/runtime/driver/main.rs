@@ -2,7 +2,6 @@
 //! concurrently until one of them ends.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -238,7 +237,7 @@ async fn release_former_store(
 
 /// Binds the port for executors, and returns it with its address.
 async fn listen() -> anyhow::Result<(TcpListener, String)> {
-    let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
+    let listener = environment::listen_for_peers(environment::own_address().await)
         .await
         .context("listen for executors")?;
     let address = listener.local_addr().context("get the listen address")?.to_string();

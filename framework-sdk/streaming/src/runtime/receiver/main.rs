@@ -20,6 +20,7 @@ use super::wal_server::{self, CurrentWal};
 use super::wal_writer::WalWriter;
 use super::{WalDirFault, http, scrubber, tcp, wal_dir};
 use crate::language::job::{Job, Protocol, Receiver};
+use crate::runtime::environment::listen_for_peers;
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
 use crate::storage::register::StoreError;
@@ -207,7 +208,7 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
         Err(error) => return ComponentError::Transient(error.to_string()),
     };
 
-    let listener = match TcpListener::bind(SocketAddr::new(context.own_ip, 0)).await {
+    let listener = match listen_for_peers(context.own_ip).await {
         Ok(listener) => listener,
         Err(error) => return ComponentError::from_io("listen for other agents", &error),
     };

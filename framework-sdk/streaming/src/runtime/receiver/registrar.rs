@@ -16,7 +16,6 @@ use axum::{Extension, Router};
 use futures::future::join_all;
 use tepui_proto::discovery::KEY_PREFIX;
 use tepui_tls::{ConnectionInfo, server};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -24,6 +23,7 @@ use super::gone::remove_gone_files;
 use super::wal_server;
 use crate::connectors::source::received::ReplicaKeeper;
 use crate::language::job::{Input, Job};
+use crate::runtime::environment::listen_for_peers;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
 use crate::storage::wal::custody::VacateReason;
@@ -60,7 +60,7 @@ struct Registrar {
 
 async fn serve_announcements(job: &Job, client: &WalClient, own_ip: IpAddr) -> anyhow::Result<Infallible> {
     let tls = client.load_tls().await?;
-    let listener = TcpListener::bind((own_ip, 0)).await.context("listen for receivers")?;
+    let listener = listen_for_peers(own_ip).await.context("listen for receivers")?;
     let address = listener.local_addr().context("get the listen address")?;
     client.roster().send_modify(|roster| roster.registrar = Some(address));
 

@@ -34,6 +34,13 @@ abstract class AbstractApplicationCluster extends ApplicationClusterEntryPoint {
         return true;
     }
 
+    /** The setting of this port takes no range. */
+    @Override
+    protected String getRPCPortRange(Configuration configuration) {
+        String configured = super.getRPCPortRange(configuration);
+        return configured.equals(InternalPorts.ANY) ? InternalPorts.range() : configured;
+    }
+
     @Override
     protected void initializeServices(Configuration configuration, PluginManager plugins) throws Exception {
         HadoopSupport.nameUnknownUser();

@@ -41,7 +41,7 @@ final class ControlServer {
 
     /** Serves until the process exits. */
     void start(String host, long generation) throws IOException {
-        ServerSocket listener = new ServerSocket(0, 0, InetAddress.getByName(host));
+        ServerSocket listener = InternalPorts.listen(InetAddress.getByName(host));
         record.set("control",
                 Json.object("host", host, "port", listener.getLocalPort(), "token", token, "generation", generation));
         Executors.newSingleThreadScheduledExecutor(new ExecutorThreadFactory("tepui-control"))

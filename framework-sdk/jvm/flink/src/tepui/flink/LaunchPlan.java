@@ -47,6 +47,7 @@ final class LaunchPlan {
         settings.putAll(toSettings(plan.get(process, "settings")));
         String host = findHost();
         LaunchPlanner.HOST_KEYS.forEach(key -> settings.putIfAbsent(key, host));
+        InternalPorts.addDefaults(settings);
         settings.put("high-availability.type", RegisterHaServicesFactory.class.getName());
         settings.put("high-availability.storageDir", run.haDirectory().toString());
         settings.put("high-availability.cluster-id", run.id);

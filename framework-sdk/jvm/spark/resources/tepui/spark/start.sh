@@ -5,8 +5,8 @@
 
 place=${TEPUI_SPARK_IMAGE:+the image $TEPUI_SPARK_IMAGE}
 place=${place:-$HOSTNAME}
-# Options of every JVM. None contains a space.
-java_options=()
+# Options of every JVM. None contains a space. The agent's keep Spark within its internal ports.
+java_options=($TEPUI_SPARK_PORT_OPTIONS)
 
 fail() {
     echo "error: $1" >&2
