@@ -19,7 +19,7 @@ use crate::args::ClientArgs;
 /// How long a read that any master can serve waits for the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LISTED_AGENTS: usize = 100_000;
-const MASTERS_TOO_OLD: &str =
+pub(crate) const MASTERS_TOO_OLD: &str =
     "the masters are too old for this; upgrade them (`tepui version` shows their builds)";
 pub(crate) const CLUSTER_PATH: &str = "/tepui/v1/view/cluster";
 

@@ -137,7 +137,7 @@ pub(crate) enum Command {
     Security(commands::access::security::Args),
     /// Show or rotate the cluster's certificate authority.
     Ca(commands::access::ca::Args),
-    /// Check whether this host can run an agent, and report missing features.
+    /// Check whether this host can run an agent, or check a cluster's network, clocks and disks.
     Doctor(commands::servers::doctor::DoctorArgs),
     /// Inspect the settings of a master or an agent.
     Config(commands::servers::config::ConfigArgs),
@@ -404,7 +404,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Top(args) => Box::pin(commands::inspect::top::run(args)).await,
         Command::Queue(args) => Box::pin(commands::inspect::queue::run(args)).await,
         Command::Usage(args) => Box::pin(commands::inspect::usage::run(args)).await,
-        Command::Doctor(args) => commands::servers::doctor::run(args),
+        Command::Doctor(args) => Box::pin(commands::servers::doctor::run(args)).await,
         Command::Config(args) => commands::servers::config::run(args, config),
         Command::Supervise(args) => Ok(commands::servers::shim::run(args)),
         Command::Executor(_) => Box::pin(commands::servers::executor::run()).await,

@@ -7,6 +7,7 @@ mod any_master;
 mod authorization;
 mod clients;
 mod clocks;
+mod doctor;
 mod harness;
 mod job_routes;
 mod lifecycle;

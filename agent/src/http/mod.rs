@@ -8,6 +8,7 @@
 //! | `/system/stats.json`, `/logging/toggle`, `/help` | endpoints common to all Mesos processes |
 //! | `POST /api/v1` | the agent operator API |
 //! | `POST /api/v1/executor` | the executor API |
+//! | `/tepui/v1/doctor` | checks of this host and its links |
 //! | `/tepui/v1/sandbox` | a byte range of a task's file |
 //! | `/tepui/v1/volumes` | export and import of persistent volumes |
 //!
@@ -17,6 +18,7 @@
 mod access;
 mod api;
 mod body_reader;
+mod doctor;
 mod error;
 mod files;
 mod legacy;
@@ -178,7 +180,7 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     let request = Request::from_parts(head, body);
 
     match route {
-        Route::Health => return Ok(report_health(request.headers())),
+        Route::Health => return Ok(doctor::add_probe_port(app, report_health(request.headers()))),
         Route::Version => return Ok(legacy::version(app, &query)),
         _ if !app.stats.is_recovered() => return Err(error::recovering()),
         _ => {}
@@ -200,6 +202,10 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
         Route::Debug => files::debug(app, &caller, &query).await,
         Route::Sandbox => files::sandbox_api::read(app, &caller, &query).await,
         Route::Volumes => Box::pin(volumes::handle(app, caller, &query, request)).await,
+        Route::Doctor => {
+            let uri = request.uri().clone();
+            Box::pin(doctor::handle(app, uri)).await
+        }
         Route::System => Ok(process::system(&query)),
         Route::Toggle => process::toggle(app, &caller, &query).await,
         Route::Help => process::help(&path),

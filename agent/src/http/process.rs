@@ -29,6 +29,7 @@ const PAGES: &[Page] = &[
     ("slave(1)", "monitor/statistics", "returns the resource usage of executors"),
     ("slave(1)", "state", "returns the state of this agent and its frameworks, executors and tasks"),
     ("system", "stats.json", "returns the host's load, CPU count and memory"),
+    ("tepui", "v1/doctor", "checks the clock, the disk, and the links to other servers"),
     ("tepui", "v1/sandbox", "reads a byte range of a task's file"),
     ("tepui", "v1/volumes", "GET exports the persistent volumes of an instance, and PUT imports them"),
     ("version", "", "returns version information"),

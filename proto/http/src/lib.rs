@@ -6,6 +6,7 @@
 pub mod auth;
 pub mod budget;
 pub mod decode;
+pub mod doctor;
 mod error;
 pub mod events;
 pub mod files;

@@ -7,6 +7,7 @@ pub(crate) mod access;
 pub(crate) mod api;
 pub(crate) mod app;
 pub(crate) mod dashboard;
+mod doctor;
 pub(crate) mod gateway;
 pub(crate) mod legacy;
 pub(crate) mod listener;

@@ -87,6 +87,10 @@ pub(crate) enum Route {
     DnsZone,
     /// Whether a WAL directory is obsolete, for agents.
     WalDirectory,
+    /// The checks of `tepui doctor --cluster`.
+    Doctor,
+    /// The servers that an agent probes for it.
+    DoctorServers,
     AgentCheck,
 }
 
@@ -116,6 +120,7 @@ impl Route {
             | Route::TepuiOperator
             | Route::Checkpoints
             | Route::Backup
+            | Route::Doctor
             | Route::Teardown
             | Route::Machines(_)
             | Route::Setting(_)
@@ -139,6 +144,7 @@ impl Route {
             | Route::DnsZone
             | Route::AgentCheck
             | Route::WalDirectory
+            | Route::DoctorServers
             | Route::ApiDescription
             | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
@@ -275,6 +281,8 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/backup", Tail::None, Route::Backup),
     ("tepui/v1/checkpoints", Tail::Any, Route::Checkpoints),
     ("tepui/v1/dns", Tail::None, Route::DnsZone),
+    ("tepui/v1/doctor", Tail::None, Route::Doctor),
+    ("tepui/v1/doctor/servers", Tail::None, Route::DoctorServers),
     ("tepui/v1/endpoints", Tail::None, Route::Endpoints(DiscoveryFormat::List)),
     ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
     ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),

@@ -21,7 +21,7 @@ use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{forward, gzip, redirect, unknown};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
-use crate::http::{App, dashboard, gateway, metrics, probe};
+use crate::http::{App, dashboard, doctor, gateway, metrics, probe};
 use crate::security;
 
 /// Returns the whole public API as one service.
@@ -163,6 +163,8 @@ async fn handle(
         Route::SecretRelease => Box::pin(secrets::release(app, request)).await,
         Route::AgentCheck => Box::pin(agent_link::check::handle(app, request)).await,
         Route::WalDirectory => agent_link::wal_directory::handle(app, &request),
+        Route::Doctor => Box::pin(doctor::handle(app, request, caller)).await,
+        Route::DoctorServers => Box::pin(doctor::handle_servers(app, request)).await,
         Route::DnsZone => Box::pin(crate::dns::handle(app, request)).await,
         Route::Asset(asset) => Ok(dashboard::serve_asset(asset, request.uri().path(), request.headers())),
     }

@@ -62,6 +62,7 @@ pub(super) fn route_access(route: Route) -> RouteAccess {
         Route::Statistics => RouteAccess::Endpoint("/monitor/statistics"),
         Route::Metrics | Route::Snapshot => RouteAccess::Endpoint("/metrics/snapshot"),
         Route::Debug => RouteAccess::Endpoint("/files/debug"),
+        Route::Doctor => RouteAccess::Endpoint(tepui_http::doctor::DOCTOR_PATH),
         Route::Toggle => RouteAccess::Endpoint("/logging/toggle"),
     }
 }

@@ -77,7 +77,7 @@ pub(super) async fn admit(app: &Arc<AppState>, route: Route, head: &Parts) -> Re
     }
 
     let policy = security.policy();
-    let readwrite = matches!(route, Route::Operator | Route::Toggle)
+    let readwrite = matches!(route, Route::Operator | Route::Toggle | Route::Doctor)
         // Where only reads need credentials, an export needs them too.
         || (route == Route::Volumes && (policy.readwrite || !policy.readonly));
     let requires_credentials = if readwrite { policy.readwrite } else { policy.readonly };

@@ -1,16 +1,24 @@
 //! `tepui doctor`: checks the host features that an agent depends on, and the exposure of this host's servers.
+//! With `--cluster`, it checks the hosts of a running cluster instead.
+
+mod cluster;
+mod matrix;
+mod problems;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tepui_agent::{FindingStatus, WORK_DIR_CHECK, check_exposure, check_host};
 
+use crate::args::ClientArgs;
 use crate::exit;
 use crate::output::{self, Format, Table};
 
 /// Flags of `tepui doctor`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Exits with 1 if this host cannot run an agent.")]
+#[command(after_help = "Exits with 1 if this host cannot run an agent or, with --cluster, if a check fails.")]
+// The check of this host needs no usable $TEPUI_MASTERS.
+#[command(mut_arg("masters", |arg| arg.value_parser(clap::value_parser!(String))))]
 pub struct DoctorArgs {
     /// Work directory that the agent would use.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tepui/agent")]
@@ -18,21 +26,40 @@ pub struct DoctorArgs {
     /// Work directory of the master on this host, if there is one.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tepui/master")]
     master_work_dir: PathBuf,
-    /// Output format.
-    #[arg(long, short, value_enum, default_value_t = Format::Table)]
-    output: Format,
+    /// Check ports, names, large packets, delay, clocks and disks among the masters and up to 16 agents.
+    #[arg(long)]
+    cluster: bool,
+    /// Include this agent, by ID or hostname, among the 16. Repeatable.
+    #[arg(long, value_name = "AGENT", requires = "cluster", value_delimiter = ',')]
+    agent: Vec<String>,
+    /// The same as `--output json`.
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
-/// Checks the host and prints the findings.
+/// Runs the checks and prints the findings.
 ///
 /// # Errors
-/// Fails if standard output cannot be written.
-pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
+/// Fails if standard output cannot be written, or if no master accepts a check of the cluster.
+pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
+    let format = if args.json { Format::Json } else { args.client.output };
+    if !args.cluster {
+        return check_this_host(&args, format);
+    }
+
+    let check = cluster::check(&args.client, &args.agent).await?;
+    output::print(format, &check, || matrix::render(&check))?;
+    Ok(if check.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(exit::FAILED) })
+}
+
+fn check_this_host(args: &DoctorArgs, format: Format) -> anyhow::Result<ExitCode> {
     let mut findings = check_host(&args.work_dir);
     findings.extend(check_exposure(&args.work_dir));
     findings.extend(check_exposure(&args.master_work_dir));
 
-    output::print(args.output, &findings, || {
+    output::print(format, &findings, || {
         let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {
             let status = match finding.status {

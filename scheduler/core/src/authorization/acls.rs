@@ -11,13 +11,14 @@ use super::document::Node;
 use super::object::{Object, canonical_path, canonical_user};
 
 /// The paths that `get_endpoints` applies to.
-const AUTHORIZABLE_ENDPOINTS: [&str; 6] = [
+const AUTHORIZABLE_ENDPOINTS: [&str; 7] = [
     "/containers",
     "/containerizer/debug",
     "/files/debug",
     "/logging/toggle",
     "/metrics/snapshot",
     "/monitor/statistics",
+    "/tepui/v1/doctor",
 ];
 
 /// A parsed ACL file.

@@ -63,6 +63,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         | Route::DnsZone
         | Route::AgentCheck
         | Route::WalDirectory
+        | Route::DoctorServers
         | Route::Auth(AuthEndpoint::Review | AuthEndpoint::ArtifactToken) => Guard::Server,
         Route::Security(endpoint) if endpoint.is_open() => Guard::Server,
         Route::Security(_) => Guard::Action(Action::ManageSecurity),
@@ -89,6 +90,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Metrics | Route::MetricsSnapshot => Guard::Endpoint("/metrics/snapshot"),
         Route::Diagnostics(Diagnostic::Logging) => Guard::Endpoint("/logging/toggle"),
         Route::Files(FileEndpoint::Debug) => Guard::Endpoint("/files/debug"),
+        Route::Doctor => Guard::Endpoint(tepui_http::doctor::DOCTOR_PATH),
         Route::Files(_) => Guard::Action(Action::AccessMesosLogs),
         Route::Legacy(LegacyRead::Flags) => Guard::Action(Action::ViewFlags),
         // Each action also needs the rights of the call that it becomes.

@@ -53,6 +53,8 @@ const PAGES: &[Page] = &[
     ("tepui", "v1/backup", "GET: a copy of the replicated state, for tepui raft restore"),
     ("tepui", "v1/checkpoints", "GET or POST /STORE/DIRECTORY/FILE: this master's copies of checkpoints"),
     ("tepui", "v1/dns", "gives an agent the DNS names of services when they change"),
+    ("tepui", "v1/doctor", "lists the servers of a cluster check, or runs the checks of ?server="),
+    ("tepui", "v1/doctor/servers", "POST: gives an agent the servers of a cluster check"),
     ("tepui", "v1/endpoints", "lists the healthy endpoints of services"),
     ("tepui", "v1/endpoints/prometheus", "returns them for Prometheus' HTTP service discovery"),
     ("tepui", "v1/endpoints/traefik", "returns them for Traefik's HTTP provider"),

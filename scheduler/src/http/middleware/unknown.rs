@@ -81,6 +81,7 @@ fn list_parameters(route: Route) -> Option<&'static [&'static str]> {
         Route::Sandbox => &["agent_id", "framework_id", "task_id", "executor_id", "path", "offset", "length"],
         Route::Artifacts => &["bytes", "node", "source", "owner"],
         Route::Backup => &["files"],
+        Route::Doctor => &["agents", "server"],
         Route::Checkpoints => &["length"],
         _ => &[],
     })

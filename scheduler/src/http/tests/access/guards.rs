@@ -98,7 +98,7 @@ async fn every_route_requires_its_action_or_is_listed_here() {
     let expected = "/ /api/v1 /api/v1/scheduler /health /help /redirect /tepui/assets/app.css /tepui/assets/app.js \
         /tepui/assets/modules \
         agent agent-check artifacts auth/artifact-token auth/can-i auth/review auth/session auth/ticket auth/whoami \
-        checkpoints dns health/leader health/ready masters \
+        checkpoints dns doctor/servers health/leader health/ready masters \
         openapi.json operator scheduler schemas secrets/release wal-directory /version security/policy security/join \
         security/renew security/admin security/keys";
     assert_eq!(exempt.join(" "), expected);
