@@ -89,7 +89,7 @@ impl<'a> Planner<'a> {
                 *tasks_by_domain.entry(*domain).or_default() += 1;
             }
         } else if job.is_service() || !spec.spread.is_empty() || spec.max_per_agent.is_some() {
-            for task in job.tasks.values().map(|task| &task.record) {
+            for task in job.tasks.values().filter(|task| !task.is_last_resort).map(|task| &task.record) {
                 *tasks_by_agent.entry(task.agent.as_str()).or_default() += 1;
                 // Only tasks that stay count, so that the spread is even after a rollout.
                 if task.stop.is_none()
