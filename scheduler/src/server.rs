@@ -46,7 +46,7 @@ use crate::runtime::applied_state::{AppliedState, ChangeFeed};
 use crate::runtime::background::announcer::{EncodedLeaderUpdate, LeaderAnnouncer};
 use crate::runtime::background::consistency_check;
 use crate::runtime::background::verbosity::Verbosity;
-use crate::runtime::background::{feature_level, regions, whitelist};
+use crate::runtime::background::{feature_level, health, regions, whitelist};
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{self, EventLoop};
 use crate::runtime::events;
@@ -562,6 +562,7 @@ fn assemble(
     let level_watcher =
         feature_level::watch(applied_state.clone(), app.replica.clone(), handle.clone(), stop.clone());
     tracker.spawn(level_watcher);
+    tracker.spawn(stop.clone().run_until_cancelled_owned(health::feed_judge(app.clone())));
     tracker.spawn(verbosity.run(stop.clone()));
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });

@@ -1,0 +1,38 @@
+//! Health feed: on the leader, passes the masters' waits for their own disks from the Raft store to the judge.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tepui_proto::observation::{Cause, Observation, Subject};
+use tepui_raft_store::{Fault, MemberHealth};
+use tepui_scheduler_core::judge::Observer;
+
+use crate::http::App;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_REPORTED_WAIT: Duration = Duration::from_secs(1);
+
+/// Runs until the event loop has stopped.
+pub(crate) async fn feed_judge(app: Arc<App>) {
+    let mut role = app.role.clone();
+    while role.wait_for(|role| role.is_leader()).await.is_ok() {
+        for (node_id, member) in app.replica.health().members {
+            if let Some(observation) = observe(&member)
+                && app.handle.observe(Observer::Master(node_id), observation).await.is_err()
+            {
+                return;
+            }
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+fn observe(member: &MemberHealth) -> Option<Observation> {
+    let waited = if member.fault == Some(Fault::DiskFailed) { member.fault_age } else { member.disk_stall };
+    if waited < MIN_REPORTED_WAIT {
+        return None;
+    }
+
+    let wait = Subject::OwnDisk.to_wait(Cause::Disk, u64::try_from(waited.as_millis()).unwrap_or(u64::MAX));
+    Some(Observation { waits: vec![wait], ..Observation::default() })
+}
