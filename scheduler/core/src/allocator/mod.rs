@@ -39,6 +39,7 @@ mod supply;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
@@ -78,8 +79,7 @@ pub struct Demand {
     pub role: Arc<str>,
     /// The resources, without allocation info.
     pub resources: Resources,
-    /// An agent to exclude.
-    pub excluded_agent: Option<AgentId>,
+    pub excluded_agents: BTreeSet<AgentId>,
     pub launch: DriverLaunchKind,
     /// The agent on which these resources were held for the driver since its last run.
     pub held_on: Option<AgentId>,

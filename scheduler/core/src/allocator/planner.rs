@@ -341,8 +341,7 @@ impl<'a> Planner<'a> {
         demand: &Demand,
         shape: &TaskShape,
     ) -> Option<Resources> {
-        if demand.excluded_agent.as_ref() == Some(&supply.agent.id) || shape.count_in(&supply.remaining) == 0
-        {
+        if demand.excluded_agents.contains(&supply.agent.id) || shape.count_in(&supply.remaining) == 0 {
             return None;
         }
 

@@ -8,6 +8,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 
 use super::agents::display_state::OperationIndex;
+use super::agents::impairment::RoundSchedule;
 use super::agents::reregistration::Reregistrations;
 use super::agents::session::AgentSession;
 use super::agents::suspicion::FailureDetector;
@@ -36,6 +37,7 @@ use super::timers::{Timer, Timers};
 use crate::allocator::Allocator;
 use crate::authorization::AuditEvent;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
+use crate::judge::Judge;
 use crate::registry::{OperationKey, Registry};
 use crate::validation::RejectionKind;
 
@@ -89,6 +91,8 @@ pub struct Master {
     pub(super) supervisor: Supervisor,
     pub(super) route_claims: RouteClaimState,
     pub(super) failure_detector: FailureDetector,
+    pub(super) judge: Judge,
+    pub(super) judge_schedule: RoundSchedule,
     /// Warnings about the parts of the current call that have no effect.
     pub(super) warnings: Warnings,
     pub(super) fleet: Fleet,
@@ -148,6 +152,8 @@ impl Master {
             supervisor: Supervisor::default(),
             route_claims: RouteClaimState::Due { at_ms: 0 },
             failure_detector: FailureDetector::default(),
+            judge: Judge::default(),
+            judge_schedule: RoundSchedule::default(),
             warnings: Warnings::default(),
             fleet: Fleet::default(),
             pending_requests: BTreeSet::new(),
@@ -260,7 +266,7 @@ impl Master {
             }
             Input::VoterLevel(level) => self.on_voter_level(level),
             Input::ConsistencyCheck(checkpoint) => self.on_consistency_check(checkpoint),
-            Input::Observed { .. } => {}
+            Input::Observed { observer, observation } => self.on_observed(observer, &observation),
             Input::Tick => self.on_tick(),
         }
     }
@@ -305,6 +311,7 @@ impl Master {
                 Timer::Framework(id) => self.on_framework_deadline(&id),
                 Timer::Agent(id) => self.on_agent_deadline(&id),
                 Timer::Suspicion => self.on_suspicion_timer(),
+                Timer::Judge => self.on_judge_timer(),
                 Timer::Retry => self.retry_proposals(),
                 Timer::Fleet(timer) => self.on_fleet_timer(timer),
                 Timer::Operation(key) => self.retry_operation_status(&key),

@@ -23,6 +23,7 @@ mod lease;
 mod ownership;
 mod policy;
 mod reconcile;
+pub(super) mod relocation;
 pub(super) mod route_claims;
 mod run_state;
 mod view;
@@ -34,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use tepui_proto::observation::Observation;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverState, response};
 use tepui_proto::v1;
@@ -51,8 +53,9 @@ use super::agents::suspicion::FailureDetector;
 use super::effect::{LogEvent, Reply};
 use super::id_generator::IdGenerator;
 use super::input::{Now, RequestId};
-use crate::allocator::Demand;
+use crate::allocator::{Allocator, Demand};
 use crate::ids::{AgentId, FrameworkId, TaskKey};
+use crate::judge::Judge;
 use crate::registry::{DriverRecord, Operation, Outcome, Registry, RejectReason};
 use crate::validation::RejectionKind;
 
@@ -73,6 +76,8 @@ pub(crate) struct Context<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) config: &'a Config,
     pub(crate) failure_detector: &'a FailureDetector,
+    pub(crate) judge: &'a Judge,
+    pub(crate) allocator: &'a Allocator,
     pub(crate) id_generator: &'a mut IdGenerator,
     pub(crate) requests: &'a mut Vec<Request>,
 }
@@ -116,6 +121,12 @@ pub(crate) enum Request {
     /// Reports to the failure detector that a fenced driver on this agent has renewed its lease.
     RecordLiveHost {
         agent_id: AgentId,
+    },
+    /// Passes the observation of a valid renewal to the judge.
+    RecordObservation {
+        name: String,
+        generation: u64,
+        observation: Option<Observation>,
     },
     Log(LogEvent),
 }

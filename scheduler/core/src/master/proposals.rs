@@ -164,6 +164,11 @@ impl ProposalTable {
         self.proposed_ms
     }
 
+    /// Returns the first proposal that has no outcome yet. Skips launches, which stay if their outcome is unknown.
+    pub(super) fn oldest(&self) -> Option<ProposalId> {
+        self.pending.iter().find(|(_, pending)| !matches!(pending, Pending::Launch(_))).map(|(id, _)| *id)
+    }
+
     /// Returns all proposals that have no outcome yet.
     pub(super) fn all(&self) -> impl Iterator<Item = &Pending> {
         self.pending.values()

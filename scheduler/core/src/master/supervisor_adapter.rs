@@ -22,6 +22,8 @@ impl Master {
             registry: &self.registry,
             config: &self.config,
             failure_detector: &self.failure_detector,
+            judge: &self.judge,
+            allocator: &self.allocator,
             id_generator: &mut self.id_generator,
             requests: &mut requests,
         };
@@ -58,6 +60,9 @@ impl Master {
             Request::RecordLiveHost { agent_id } => {
                 self.failure_detector.record_call(&agent_id);
                 self.start_failure_detector();
+            }
+            Request::RecordObservation { name, generation, observation } => {
+                self.on_driver_observed(&name, generation, observation.as_ref());
             }
             Request::Log(event) => self.effects.push(Effect::Log(event)),
         }

@@ -46,6 +46,8 @@ pub(crate) enum Timer {
     Supervisor,
     /// Runs a round of the failure detector.
     Suspicion,
+    /// Runs a round of the judge.
+    Judge,
     /// Resends an operation status.
     Operation(OperationKey),
     /// Retries proposals that failed to commit.
@@ -65,6 +67,7 @@ impl Timer {
                     | Self::EarlyAllocation
                     | Self::FilterExpiry
                     | Self::Retry
+                    | Self::Judge
                     | Self::IdClaim(_)
                     | Self::Queue
                     | Self::Fleet(_)

@@ -89,13 +89,17 @@ impl AgentPeer {
 impl Harness {
     /// Registers a new agent and consumes the response.
     pub fn agent(&mut self, text: &str) -> AgentPeer {
+        self.agent_at(IP, text)
+    }
+
+    pub fn agent_at(&mut self, ip: &str, text: &str) -> AgentPeer {
         let number = self.next_id();
         let mut peer = AgentPeer {
             id: AgentId::from(""),
             connection: 0,
             stream_id: String::new(),
             boot_id: format!("boot-{number}"),
-            ip: IP.to_owned(),
+            ip: ip.to_owned(),
             info: agent_info(&format!("host-{number}"), text),
             accepted_launch_seq: 0,
             tasks: Vec::new(),

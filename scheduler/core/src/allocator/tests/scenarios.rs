@@ -559,11 +559,11 @@ fn a_driver_gets_exactly_its_demand_before_frameworks_are_served() {
         framework: id("drivers"),
         role: "*".into(),
         resources: Resources::parse("cpus:0.5;mem:64").unwrap(),
-        excluded_agent: None,
+        excluded_agents: Default::default(),
         launch: crate::allocator::DriverLaunchKind::First,
         held_on: None,
     };
-    cluster.allocator.set_demands(vec![Demand { excluded_agent: Some("a".into()), ..demand.clone() }]);
+    cluster.allocator.set_demands(vec![Demand { excluded_agents: ["a".into()].into(), ..demand.clone() }]);
     assert_eq!(cluster.offer_texts(), ["f@a=cpus:4;mem:512"], "the driver excludes that agent");
     let all = Resources::parse("cpus:4;mem:512").unwrap();
     cluster.allocator.recover(&id("f"), "*", &AgentId::from("a"), &all);
@@ -596,7 +596,7 @@ fn no_offer_takes_the_limit_that_a_restarting_driver_needs() {
             framework: id("drivers"),
             role: "r".into(),
             resources: Resources::parse("cpus:2").unwrap(),
-            excluded_agent: None,
+            excluded_agents: Default::default(),
             launch: crate::allocator::DriverLaunchKind::Restart,
             held_on: Some(held_on.into()),
         }]);

@@ -31,7 +31,6 @@ impl Master {
         if let Some(session) = self.agents.get_mut(&id) {
             session.record_activity(self.now.cluster_ms);
         }
-        self.cancel_removal(&id);
         self.clear_suspicion(&id);
         self.on_disk_report(&id, call.disk_fault.take());
         self.on_volume_alerts(&id, std::mem::take(&mut call.volume_alerts));

@@ -2,7 +2,7 @@
 //! the space of its volumes arrive in the same way, and are only shown.
 //!
 //! Every request of the agent repeats its fault, including the one that opens its stream. So the state is leader-local,
-//! and independent of an operator's deactivation.
+//! and independent of an operator's deactivation. A disk that stops the agent's work is a wait, for the judge.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use tepui_proto::text::truncate;
 use super::session::RegistrationState;
 use crate::ids::AgentId;
 use crate::master::core::Master;
-use crate::master::effect::{LocalChange, LogLevel};
+use crate::master::effect::LogLevel;
 
 const MAX_TEXT_BYTES: usize = 512;
 const MAX_VOLUME_ALERTS: usize = 32;
@@ -33,9 +33,7 @@ impl Master {
         let affects_offers = session.disk_fault.is_some() != fault.is_some();
         session.disk_fault = fault;
         if affects_offers && session.state == RegistrationState::Registered {
-            self.rescind_offers_on(id);
-            self.sync_allocator_agent(id);
-            self.notify_changed(LocalChange::Agent(id.clone()));
+            self.on_fitness_changed(id);
         } else {
             self.publish_disk_fault(id);
         }

@@ -10,6 +10,7 @@ use super::address_changes::CLAIM_TIMEOUT_MS;
 use super::registration_split::{self, SplitError};
 use super::session::{AgentSession, RegistrationState};
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
+use crate::judge::Observer;
 use crate::master::core::{Master, Peer};
 use crate::master::effect::{LocalChange, LogLevel};
 use crate::master::input::ConnectionId;
@@ -111,10 +112,28 @@ impl Master {
         }
 
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
+        if let Some(observation) = &call.observation {
+            self.on_observed(Observer::Agent(id.clone()), observation);
+        }
+        if self.is_kept_out(&id) && !self.has_new_address(&id, &call) {
+            self.close(connection);
+            return;
+        }
+
         if let Err(error) = admit(self, call) {
             self.log_rejected_registration(&id, &error);
             self.close(connection);
         }
+    }
+
+    /// Probes go to the registered address, so they cannot clear an agent that has left it.
+    fn has_new_address(&self, id: &AgentId, call: &Call) -> bool {
+        let Some((record, request)) = self.registry.agents.get(id).zip(call.register.as_ref()) else {
+            return false;
+        };
+        let known_port = record.info.as_ref().map(|info| info.port());
+        let port = request.agent_info.as_ref().map(|info| info.port());
+        record.ip != request.ip() || known_port != port
     }
 
     fn log_rejected_registration(&mut self, id: &AgentId, error: &dyn std::fmt::Display) {
@@ -462,6 +481,7 @@ impl Master {
         let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
         if is_allocator_current
             && !self.publish_disk_fault(id)
+            && !self.judge.is_isolated(id)
             && self.registry.agents.get(id).is_some_and(is_offered)
         {
             self.allocator.activate_agent(id);

@@ -36,7 +36,7 @@ pub(crate) struct AgentSession {
     pub(crate) sent_drain: Option<DrainRecord>,
     /// The disk fault in the agent's latest request.
     pub(super) disk_fault: Option<Arc<DiskFault>>,
-    /// Whether the failure detector found the host silent, and the agent has not called since.
+    /// Whether the host was found silent or was isolated, and the agent has not called since that ended.
     pub(crate) is_suspect: bool,
     /// Number of pings sent since the agent's last call.
     missed_pings: u32,
@@ -162,7 +162,7 @@ impl Master {
         }
     }
 
-    fn agent_timeout_ms(&self) -> u64 {
+    pub(super) fn agent_timeout_ms(&self) -> u64 {
         self.config.agent_ping_interval_ms.saturating_mul(u64::from(self.config.agent_ping_timeouts))
     }
 
@@ -305,9 +305,7 @@ impl Master {
                 self.allocator.set_agent(id, &info);
                 self.usage.add_agent(id);
 
-                let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
-                let is_suspect = self.agents.get(id).is_some_and(|session| session.is_suspect);
-                if disconnected || is_suspect || record.silent || record.deactivated || has_disk_fault {
+                if !self.is_agent_responsive(id) || record.deactivated || has_disk_fault {
                     self.allocator.deactivate_agent(id);
                 }
             }

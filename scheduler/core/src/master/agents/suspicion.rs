@@ -7,15 +7,12 @@
 //! or is cut off from all agents therefore suspects none. All state is leader-local.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
-use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::tepui::operator::DriverState;
 
 use crate::ids::AgentId;
 use crate::master::core::Master;
 use crate::master::drivers::allows_suspicion;
-use crate::master::effect::{LocalChange, LogLevel};
 use crate::master::timers::Timer;
 
 const ROUNDS_PER_TIMEOUT: u64 = 5;
@@ -107,7 +104,8 @@ impl Master {
 
         self.ping_silent_hosts();
         for host in self.failure_detector.hosts_silent_for(ROUNDS_PER_TIMEOUT + 1) {
-            self.suspect_host(&host);
+            self.withhold_agent(&host);
+            self.with_supervisor(|supervisor, cx| supervisor.on_host_silent(cx, &host));
         }
         self.shorten_quota_recovery();
 
@@ -122,44 +120,14 @@ impl Master {
             return;
         }
 
-        let connected = &self.reregistrations.connected;
-        let start = self.failure_detector.last_witness.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let rotated = connected.range::<AgentId, _>((start, Bound::Unbounded)).chain(connected);
+        let rotated = self.rotate_agents(self.failure_detector.last_witness.clone());
         let witnesses: Vec<_> = rotated.filter(|id| !silent.contains(*id)).take(WITNESSES).cloned().collect();
         self.failure_detector.last_witness = witnesses.last().cloned();
 
         let mut targets = silent;
         targets.extend(witnesses);
         for id in targets {
-            self.send_to_agent(&id, Event { r#type: Some(event::Type::Ping as i32), ..Default::default() });
-        }
-    }
-
-    fn suspect_host(&mut self, id: &AgentId) {
-        if let Some(session) = self.agents.get_mut(id).filter(|session| !session.is_suspect) {
-            session.is_suspect = true;
-            let fields = vec![("agent_id", id.to_string())];
-            self.log(LogLevel::Info, "agent gets no new tasks until it responds", fields);
-            self.rescind_offers_on(id);
-            self.suspect_services_on(id);
-            self.sync_allocator_agent(id);
-            self.notify_changed(LocalChange::Agent(id.clone()));
-        }
-
-        self.with_supervisor(|supervisor, cx| supervisor.on_host_silent(cx, id));
-    }
-
-    /// Records a call of an agent, and offers the agent again if it was suspected.
-    pub(super) fn clear_suspicion(&mut self, id: &AgentId) {
-        self.failure_detector.record_call(id);
-        self.record_agent_heard(id);
-
-        if let Some(session) = self.agents.get_mut(id).filter(|session| session.is_suspect) {
-            session.is_suspect = false;
-            self.log(LogLevel::Info, "agent responds again", vec![("agent_id", id.to_string())]);
-            self.clear_suspected_services(id);
-            self.sync_allocator_agent(id);
-            self.notify_changed(LocalChange::Agent(id.clone()));
+            self.ping_agent(&id);
         }
     }
 

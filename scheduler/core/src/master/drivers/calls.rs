@@ -347,6 +347,11 @@ impl Supervisor {
             call.generation() == driver.generation && holds_token(&driver, token) && !driver.has_ended();
         if valid {
             self.record_liveness(cx, &driver);
+            cx.requests.push(Request::RecordObservation {
+                name: driver.name().to_owned(),
+                generation: driver.generation,
+                observation: call.observation,
+            });
         }
 
         if valid && driver.exclusive_lease_ms > 0 {

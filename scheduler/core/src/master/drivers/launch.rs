@@ -2,6 +2,7 @@
 //!
 //! A task ID is never reused, because it contains the generation, which never decreases.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tepui_proto::fencing;
@@ -34,15 +35,15 @@ pub(super) fn needs_resources(driver: &DriverRecord) -> bool {
         }
 }
 
-/// Returns the resource demand of the next launch. `avoid_agent` is an agent to avoid.
-pub(super) fn demand(driver: &DriverRecord, avoid_agent: Option<AgentId>) -> Option<Demand> {
+/// Returns the resource demand of the next launch.
+pub(super) fn demand(driver: &DriverRecord, excluded_agents: BTreeSet<AgentId>) -> Option<Demand> {
     let spec = driver.spec.as_ref()?;
     Some(Demand {
         driver: driver.name().to_owned(),
         framework: FrameworkId::from(DRIVERS_FRAMEWORK),
         role: Arc::from(spec.role()),
         resources: Resources::from_proto(&spec.resources).ok()?,
-        excluded_agent: avoid_agent,
+        excluded_agents,
         launch: launch_kind(driver),
         held_on: None,
     })

@@ -18,7 +18,7 @@ use crate::registry::{DriverRecord, Registry};
 /// Number of lease periods that a driver gets to start up before its first renewal.
 const STARTUP_LEASE_PERIODS: u64 = 3;
 /// A driver with a longer lease than this default was submitted to outlast outages, so it is not replaced on suspicion.
-const MAX_SUSPECT_LEASE_MS: u64 = 10_000;
+pub(super) const MAX_SUSPECT_LEASE_MS: u64 = 10_000;
 /// Label with which a fenced framework states another limit, because its drivers have another default lease.
 const MAX_SUSPECT_LEASE_LABEL: &str = "tepui.fenced_max_lease_ms";
 

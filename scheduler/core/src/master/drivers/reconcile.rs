@@ -14,6 +14,7 @@ use super::policy::{self, Decision, RunEnd};
 use super::run_state::{self, RunState};
 use super::{
     AVOID_AGENT_MS, Context, HeldResources, ProposalTag, Request, Supervisor, allows_suspicion, launch,
+    relocation,
 };
 use crate::allocator::{Demand, DriverLaunchKind};
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
@@ -159,28 +160,6 @@ impl Supervisor {
         self.observe(cx, driver, decision, ended.then_some(TaskState::TaskUnreachable));
     }
 
-    /// Replaces the fenced drivers of a silent host, without a backoff and without using their restart budgets.
-    pub(crate) fn on_host_silent(&mut self, cx: &mut Context<'_>, agent_id: &AgentId) {
-        let registry = cx.registry;
-        for driver in registry.drivers.values().filter(|driver| driver.agent_id == agent_id.as_str()) {
-            let is_running =
-                matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
-            if !is_running || !allows_suspicion(registry, driver) || self.in_flight.contains(driver.name()) {
-                continue;
-            }
-
-            let decision = policy::decide_next(
-                driver,
-                RunEnd::Unreachable,
-                "its host stopped responding",
-                cx.now.cluster_ms,
-            );
-            self.suspected.insert(driver.name().to_owned(), driver.generation);
-            // Runs that host losses cut short would otherwise never reset the backoff of an old crash.
-            self.observe(cx, driver, Decision { backoff_ms: 0, ..decision }, None);
-        }
-    }
-
     /// Renews the lease of a live driver. Moves it back to RUNNING if it is UNREACHABLE and its policy launches no
     /// successor.
     pub(super) fn record_liveness(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
@@ -247,7 +226,7 @@ impl Supervisor {
         self.observe(cx, driver, running_decision(driver), None);
     }
 
-    fn observe(
+    pub(super) fn observe(
         &mut self,
         cx: &mut Context<'_>,
         driver: &DriverRecord,
@@ -293,22 +272,32 @@ impl Supervisor {
         cx.requests.push(Request::Propose { operation, tag: ProposalTag::Observe { name } });
     }
 
-    /// Returns the agent on which a driver became unresponsive or keeps failing, and the time until which to avoid it.
-    /// Returns `None` if no other agent is connected.
-    fn agent_to_avoid(&mut self, cx: &Context<'_>, driver: &DriverRecord) -> Option<(AgentId, u64)> {
+    /// Returns the agents that a waiting driver avoids, and until when: the one on which it became unresponsive or
+    /// keeps failing, if another is connected, and those that the judge keeps it off.
+    fn agents_to_avoid(
+        &mut self,
+        cx: &Context<'_>,
+        driver: &DriverRecord,
+    ) -> Option<(BTreeSet<AgentId>, u64)> {
         let last_agent = AgentId::from(driver.agent_id.as_str());
         let registry = cx.registry;
         let is_alternative =
             |id: &AgentId, agent: &AgentRecord| *id != last_agent && registry.is_agent_connected(agent);
         let should_avoid =
             driver.state() == DriverState::DriverUnreachable || policy::is_agent_suspect(driver);
-        if !should_avoid || !registry.agents.iter().any(|(id, agent)| is_alternative(id, agent)) {
+
+        let mut avoided = BTreeSet::new();
+        if should_avoid && registry.agents.iter().any(|(id, agent)| is_alternative(id, agent)) {
+            avoided.insert(last_agent);
+        }
+        avoided.extend(relocation::list_unfit_agents(cx, driver, &avoided));
+        if avoided.is_empty() {
             return None;
         }
 
         let deadline_ms = cx.now.cluster_ms.saturating_add(AVOID_AGENT_MS);
         let until_ms = *self.avoid_until_ms.entry(driver.name().to_owned()).or_insert(deadline_ms);
-        (cx.now.cluster_ms < until_ms).then_some((last_agent, until_ms))
+        (cx.now.cluster_ms < until_ms).then_some((avoided, until_ms))
     }
 
     /// Recomputes the demands of waiting drivers and the next deadline.
@@ -332,9 +321,11 @@ impl Supervisor {
             if driver.holds_exclusive_lease(cx.now.cluster_ms) {
                 add_deadline(Some(driver.exclusive_until_ms));
             } else if launch::needs_resources(driver) && launch_denial(cx, driver).is_none() {
-                let avoided = self.agent_to_avoid(cx, driver);
+                let avoided = self.agents_to_avoid(cx, driver);
                 add_deadline(avoided.as_ref().map(|(_, until_ms)| *until_ms));
-                if let Some(demand) = launch::demand(driver, avoided.map(|(agent, _)| agent)) {
+                if let Some(demand) =
+                    launch::demand(driver, avoided.map(|(agents, _)| agents).unwrap_or_default())
+                {
                     demands.push(self.compare_with_last_run(cx.registry, driver, demand));
                 }
             }
@@ -364,8 +355,10 @@ impl Supervisor {
     /// them, because demands are served before offers.
     fn update_held_resources(&mut self, cx: &Context<'_>) {
         let demands = self.demands.clone();
-        let avoids_agent = |name: &str| {
-            demands.iter().any(|demand| demand.driver == name && demand.excluded_agent.is_some())
+        let avoids_agent = |driver: &DriverRecord| {
+            demands.iter().any(|demand| {
+                demand.driver == driver.name() && demand.excluded_agents.contains(driver.agent_id.as_str())
+            })
         };
 
         let mut held = HeldResources::new();
@@ -373,12 +366,12 @@ impl Supervisor {
             let holds_resources = match driver.state() {
                 DriverState::DriverStaging | DriverState::DriverRunning | DriverState::DriverBackoff => true,
                 // Held resources count against the role's quota limit, which could block placement on another agent.
-                DriverState::DriverQueued => {
-                    avoids_agent(driver.name()) && !has_quota_limit(cx.registry, driver)
-                }
+                DriverState::DriverQueued => avoids_agent(driver) && !has_quota_limit(cx.registry, driver),
                 _ => false,
             };
-            if holds_resources && let Some(Demand { role, resources, .. }) = launch::demand(driver, None) {
+            if holds_resources
+                && let Some(Demand { role, resources, .. }) = launch::demand(driver, BTreeSet::new())
+            {
                 let by_role = held.entry(AgentId::from(driver.agent_id.as_str())).or_default();
                 *by_role.entry(role).or_default() += &self.resources_to_hold(cx.registry, driver, resources);
             }

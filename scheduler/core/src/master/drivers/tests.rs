@@ -17,6 +17,7 @@ mod calls;
 mod children;
 mod exclusive;
 mod failover;
+mod impairment;
 mod outcomes;
 mod ownership;
 mod runs;

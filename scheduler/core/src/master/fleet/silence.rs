@@ -10,7 +10,6 @@
 //! and only while other agents are heard.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
@@ -19,7 +18,6 @@ use tepui_proto::discovery::KEY_PREFIX;
 use tepui_proto::drain::{guards_availability, parse_notice_ms};
 use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::sharing::{TaskTraits, Workload};
-use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::scheduler::call::{Reconcile, reconcile};
 use tepui_proto::v1::{TaskState, task_status::Reason};
 
@@ -119,6 +117,19 @@ impl Master {
         }
     }
 
+    /// Marks an agent that the judge has isolated, without waiting for the next round.
+    pub(in super::super) fn mark_isolated_silent(&mut self, id: &AgentId) {
+        if self.registry.feature_level < SHARING_LEVEL || self.registry.is_agent_silent(id) {
+            return;
+        }
+
+        if self.fleet.silence.is_armed {
+            self.propose_silence(&[]);
+        } else {
+            self.run_silence_round();
+        }
+    }
+
     /// Records that an agent has called or connected.
     pub(in super::super) fn record_agent_heard(&mut self, id: &AgentId) {
         let detector = &mut self.fleet.silence;
@@ -135,7 +146,9 @@ impl Master {
         self.update_watched_hosts();
 
         let detector = &mut self.fleet.silence;
-        detector.is_armed = !detector.frameworks.is_empty() || !self.registry.agent_index.silent.is_empty();
+        detector.is_armed = !detector.frameworks.is_empty()
+            || !self.registry.agent_index.silent.is_empty()
+            || self.judge.list_isolated().next().is_some();
         if !detector.is_armed {
             return;
         }
@@ -225,9 +238,7 @@ impl Master {
         let mut targets: BTreeSet<AgentId> = late.iter().map(|(id, _)| id.clone()).collect();
 
         if late.iter().any(|(_, rounds)| *rounds > PING_ROUND) {
-            let connected = &self.reregistrations.connected;
-            let start = self.fleet.silence.last_witness.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let rotated = connected.range::<AgentId, _>((start, Bound::Unbounded)).chain(connected);
+            let rotated = self.rotate_agents(self.fleet.silence.last_witness.clone());
             let others = rotated.filter(|id| !targets.contains(*id) && !self.registry.is_agent_silent(id));
             let witnesses: Vec<AgentId> = others.take(WITNESSES).cloned().collect();
             self.fleet.silence.last_witness = witnesses.last().cloned();
@@ -240,7 +251,7 @@ impl Master {
         }
 
         for id in targets {
-            self.send_to_agent(&id, Event { r#type: Some(event::Type::Ping as i32), ..Default::default() });
+            self.ping_agent(&id);
         }
     }
 
@@ -268,9 +279,12 @@ impl Master {
         let late = if self.is_mass_failure(late) { &[] } else { late };
 
         let silent = late.iter().filter(|(_, rounds)| *rounds == SILENT_ROUND).map(|(id, _)| id);
+        let silent = silent.chain(self.judge.list_isolated().filter(|id| !self.registry.is_agent_silent(id)));
         let heard = self.registry.agent_index.silent.iter().filter(|id| {
             let is_registered = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
-            is_registered && detector.hosts.get(*id).is_none_or(|host| host.quiet_rounds < PING_ROUND)
+            is_registered
+                && !self.judge.is_isolated(id)
+                && detector.hosts.get(*id).is_none_or(|host| host.quiet_rounds < PING_ROUND)
         });
         let mark = MarkSilent {
             silent: silent.take(MAX_AGENTS_PER_TURN).map(|id| id.as_str().to_owned()).collect(),

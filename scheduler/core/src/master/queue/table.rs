@@ -240,7 +240,7 @@ impl Master {
         let now_ms = self.now.cluster_ms;
         for demand in &**demands {
             let mut spec = Spec::new(Origin::Driver(demand.launch), demand.shape(), demand.resources.clone());
-            spec.excluded_agents.extend(demand.excluded_agent.clone());
+            spec.excluded_agents.clone_from(&demand.excluded_agents);
             let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
             if let Some(entry) = queue.entries.get_mut(&key) {
                 entry.restate(Statement { spec, count: 1, waited_ms: 0 });

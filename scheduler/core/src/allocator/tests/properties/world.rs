@@ -175,7 +175,7 @@ impl World {
                     framework: id("drivers"),
                     role: "a/b".into(),
                     resources: Resources::parse(&format!("cpus:{cpus}")).unwrap(),
-                    excluded_agent: Some(agent_id(0)),
+                    excluded_agents: [agent_id(0)].into(),
                     launch: DriverLaunchKind::First,
                     held_on: None,
                 }];

@@ -145,7 +145,7 @@ impl<'a> Survey<'a> {
     /// Keeps counting the room that was held for a driver's restart as taken. It looks free until the driver is placed,
     /// but the allocator gives it to the driver regardless of claims. Returns whether the driver will get that room.
     pub(super) fn set_aside_for_restart(&mut self, demand: &Demand) -> bool {
-        let agent = demand.held_on.as_ref().filter(|agent| demand.excluded_agent.as_ref() != Some(*agent));
+        let agent = demand.held_on.as_ref().filter(|agent| !demand.excluded_agents.contains(*agent));
         let Some(index) = agent.and_then(|agent| self.find_site(agent)) else { return false };
         let site = &mut self.sites[index];
 

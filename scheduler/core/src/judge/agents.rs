@@ -1,0 +1,245 @@
+//! Rules for agents: which are impaired, and which of those are isolated, that is, treated as silent.
+//!
+//! ```text
+//! impaired ──budget──► isolated ──still impaired after the agent timeout──► isolated and unreachable
+//!                         └──────────── no symptom for a growing pause ─────────────┴──► released
+//! ```
+//!
+//! Only the reports of agents count here.
+
+use std::collections::BTreeMap;
+
+use tepui_proto::observation::Subject;
+
+use super::cluster::{Cluster, Order};
+use super::evidence::{ReportedWait, to_subject};
+use super::panel::{Lead, Panel};
+use super::pause::GrowingPause;
+use super::round::Round;
+use super::verdict::{Action, Finding};
+use crate::ids::AgentId;
+
+/// The first pause between the isolations of two agents.
+const FIRST_ISOLATION_PAUSE_MS: u64 = 1_000;
+/// The first time for which an isolated agent must be free of symptoms.
+const FIRST_PROBATION_MS: u64 = 2_500;
+/// An isolated agent that is not heard for this long is left to the detectors of silence.
+const MAX_SILENCE_MS: u64 = 10_000;
+/// Limits the search for two peers that reach each other. Only a witness has more than two.
+const MAX_BROKEN_PEERS: usize = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct AgentRules {
+    pub(super) isolated: BTreeMap<AgentId, Isolation>,
+    /// The probations of agents that are or recently were isolated.
+    probations: BTreeMap<AgentId, GrowingPause>,
+    isolation_pause: GrowingPause,
+}
+
+#[derive(Debug)]
+pub(super) struct Isolation {
+    since_ms: u64,
+    pub(super) heard_ms: u64,
+    wait: ReportedWait,
+    is_given_up: bool,
+}
+
+impl AgentRules {
+    pub(super) fn judge(&mut self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
+        self.release_recovered(round);
+        report_crawling_disks(round);
+
+        let mut impaired = find_cut_off_agents(round);
+        for (agent, report) in &round.evidence.agents {
+            if report.is_blocked() {
+                panel.add_suspect(round.now_ms, Lead::Agent, agent);
+            }
+            if let Some(wait) = judge_own_waits(round, panel, agent) {
+                impaired.insert(agent.clone(), wait);
+            }
+        }
+
+        for (agent, wait) in impaired {
+            let action = self.isolate(round, &agent, wait);
+            panel.add_suspect(round.now_ms, Lead::Agent, &agent);
+            round.conclude(Finding::ImpairedAgent { agent }, wait, action);
+        }
+
+        for (agent, isolation) in &self.isolated {
+            panel.add_suspect(round.now_ms, Lead::Agent, agent);
+            round.verdicts.remove(&Finding::Overload { agent: agent.clone() });
+            round.conclude(Finding::ImpairedAgent { agent: agent.clone() }, isolation.wait, Action::Moved);
+        }
+    }
+
+    /// Restarts the timeouts of isolated agents, whose reports the leader has missed.
+    pub(super) fn excuse_leader_pause(&mut self, now_ms: u64) {
+        for (agent, isolation) in &mut self.isolated {
+            isolation.heard_ms = now_ms;
+            self.probations.entry(agent.clone()).or_default().restart(now_ms);
+        }
+    }
+
+    fn isolate(
+        &mut self,
+        round: &mut Round<'_, impl Cluster>,
+        agent: &AgentId,
+        wait: ReportedWait,
+    ) -> Action {
+        let now_ms = round.now_ms;
+        if !self.isolated.contains_key(agent) {
+            // An agent that is unreachable has no roles left to lose, and keeps its place in the count.
+            let returning = usize::from(round.cluster.is_unreachable(agent));
+            if is_majority(self.isolated.len() + 1, self.count_agents(round) + returning) {
+                return Action::NoBetterHost;
+            }
+            if !self.isolation_pause.is_over(now_ms) && !mutant!("judge-moves-all-at-once") {
+                return Action::Postponed;
+            }
+
+            self.isolation_pause.start(now_ms, FIRST_ISOLATION_PAUSE_MS);
+            self.probations.entry(agent.clone()).or_default().start(now_ms, FIRST_PROBATION_MS);
+        }
+
+        let new = Isolation { since_ms: now_ms, heard_ms: now_ms, wait, is_given_up: false };
+        let isolation = self.isolated.entry(agent.clone()).or_insert(new);
+        isolation.wait = wait;
+        round.orders.push(Order::Isolate { agent: agent.clone(), waited_ms: wait.waited_ms });
+
+        let is_due = now_ms - isolation.since_ms >= round.cluster.unreachable_after_ms();
+        if is_due && !isolation.is_given_up && !mutant!("judge-never-gives-up") {
+            isolation.is_given_up = true;
+            round.orders.push(Order::MarkUnreachable(agent.clone()));
+        }
+        Action::Moved
+    }
+
+    /// Counts the agents that are reachable or isolated.
+    fn count_agents(&self, round: &Round<'_, impl Cluster>) -> usize {
+        let given_up = self.isolated.keys().filter(|agent| round.cluster.is_unreachable(agent));
+        round.cluster.count_reachable_agents() + given_up.count()
+    }
+
+    fn release_recovered(&mut self, round: &mut Round<'_, impl Cluster>) {
+        let now_ms = round.now_ms;
+        // The better hosts may have failed since.
+        let are_too_many = is_majority(self.isolated.len(), self.count_agents(round));
+
+        self.isolated.retain(|agent, isolation| {
+            let probation = self.probations.entry(agent.clone()).or_default();
+            let is_heard = now_ms < isolation.heard_ms + MAX_SILENCE_MS;
+            if (is_heard && has_symptom(round, agent)) || mutant!("judge-never-releases") {
+                probation.restart(now_ms);
+            }
+
+            let is_released =
+                probation.is_over(now_ms) || are_too_many || round.cluster.host_of(agent).is_none();
+            if is_released {
+                round.orders.push(Order::Release(agent.clone()));
+            }
+            !is_released
+        });
+        self.probations.retain(|_, probation| !probation.is_forgotten(now_ms));
+    }
+}
+
+fn is_majority(count: usize, total: usize) -> bool {
+    count * 2 > total && !mutant!("judge-isolates-majority")
+}
+
+/// Reports a minority of disks that are slow but still work. That moves nothing, but drivers avoid their agents.
+fn report_crawling_disks(round: &mut Round<'_, impl Cluster>) {
+    let evidence = round.evidence;
+    let cluster = round.cluster;
+    if is_majority(evidence.crawling_disks.len(), cluster.count_reachable_agents()) {
+        return;
+    }
+
+    for agent in evidence.crawling_disks.keys() {
+        if let Some(wait) = evidence.agents.get(agent).and_then(|report| report.find_crawl())
+            && cluster.list_agents_after(None).any(|other| !round.share_host(agent, other))
+        {
+            round.conclude(Finding::ImpairedAgent { agent: agent.clone() }, wait, Action::Report);
+        }
+    }
+}
+
+/// Returns the agent's wait for its disk or the leader, if others do not share it. Otherwise reports it.
+fn judge_own_waits(
+    round: &mut Round<'_, impl Cluster>,
+    panel: &Panel,
+    agent: &AgentId,
+) -> Option<ReportedWait> {
+    let evidence = round.evidence;
+    let report = evidence.agents.get(agent)?;
+
+    if let Some(wait) = evidence.find_lasting(report, &Subject::OwnDisk)
+        && !mutant!("judge-ignores-disks")
+    {
+        if panel.are_others_better(round, agent, &Subject::OwnDisk, wait.waited_ms) {
+            return Some(wait);
+        }
+
+        if panel.list_jurors(round, agent).iter().any(|juror| evidence.disk_peak_ms(juror) > 0) {
+            round.conclude(Finding::Overload { agent: agent.clone() }, wait, Action::Report);
+        } else {
+            round.conclude(Finding::ImpairedAgent { agent: agent.clone() }, wait, Action::NoBetterHost);
+        }
+    }
+
+    let wait = evidence.find_lasting(report, &Subject::Leader)?;
+    if round.is_leader_cut_off {
+        return None;
+    }
+    if panel.are_others_better(round, agent, &Subject::Leader, wait.waited_ms) {
+        return Some(wait);
+    }
+    round.conclude(Finding::Overload { agent: agent.clone() }, wait, Action::Report);
+    None
+}
+
+/// Returns the agents that report, and whose paths are broken to two others that reach each other.
+fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, ReportedWait> {
+    let evidence = round.evidence;
+    let mut broken = BTreeMap::<AgentId, BTreeMap<AgentId, ReportedWait>>::new();
+    for (observer, report) in &evidence.agents {
+        for peer in report.list_awaited_agents().filter(|peer| !round.share_host(observer, peer)) {
+            let Some(wait) = evidence.find_lasting(report, &to_subject(&peer)) else { continue };
+            if !mutant!("judge-ignores-cut-off-observers") {
+                broken.entry(observer.clone()).or_default().insert(peer.clone(), wait);
+            }
+            if !mutant!("judge-ignores-witnesses") {
+                broken.entry(peer).or_default().insert(observer.clone(), wait);
+            }
+        }
+    }
+
+    let reaches = |from: &AgentId, to: &AgentId| evidence.reaches(round.now_ms, from, &to_subject(to));
+    let are_linked = |one: &AgentId, other: &AgentId| {
+        !round.share_host(one, other) && reaches(one, other) && reaches(other, one)
+    };
+
+    let mut cut_off = BTreeMap::new();
+    for (agent, peers) in broken.into_iter().filter(|(agent, _)| evidence.agents.contains_key(agent)) {
+        let some_peers = || peers.iter().take(MAX_BROKEN_PEERS);
+        if let Some((_, wait)) =
+            some_peers().find(|(one, _)| some_peers().any(|(other, _)| are_linked(one, other)))
+        {
+            cut_off.insert(agent, *wait);
+        }
+    }
+    cut_off
+}
+
+/// Returns whether an isolated agent still shows a sign of its fault. That takes less evidence than the verdict did.
+fn has_symptom(round: &Round<'_, impl Cluster>, agent: &AgentId) -> bool {
+    if let Some(report) = round.evidence.agents.get(agent) {
+        let awaited = report.list_awaited_agents().filter(|peer| round.cluster.is_connected(peer));
+        if report.is_blocked() || awaited.count() > 1 {
+            return true;
+        }
+    }
+
+    let subject = to_subject(agent);
+    round.evidence.agents.values().filter(|report| report.waits.contains_key(&subject)).count() > 1
+}

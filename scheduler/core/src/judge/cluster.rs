@@ -1,0 +1,74 @@
+//! The judge's interface to the leader: the facts that it reads, and the orders that it gives.
+
+use std::collections::BTreeSet;
+
+use tepui_proto::observation::{Cause, Subject};
+
+use crate::ids::AgentId;
+
+/// What the judge knows of the cluster besides observations.
+pub(crate) trait Cluster {
+    fn leader_node_id(&self) -> u64;
+
+    fn leader_host(&self) -> &str;
+
+    /// Returns a name that all agents of one machine share, or `None` for an unknown agent.
+    fn host_of(&self, agent: &AgentId) -> Option<&str>;
+
+    fn count_reachable_agents(&self) -> usize;
+
+    fn is_unreachable(&self, agent: &AgentId) -> bool;
+
+    /// Returns whether the agent is registered with this leader.
+    fn is_connected(&self, agent: &AgentId) -> bool;
+
+    /// Returns whether the agent is connected and does not count as silent.
+    fn is_responsive(&self, agent: &AgentId) -> bool;
+
+    /// Lists the connected agents, starting after `last` and wrapping around.
+    fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId>;
+
+    /// Returns the silence after which an agent is unreachable.
+    fn unreachable_after_ms(&self) -> u64;
+
+    /// Returns whether the driver exists and has not ended.
+    fn has_driver(&self, name: &str) -> bool;
+
+    /// Returns the driver's current run, if it is staging or running.
+    fn find_run(&self, name: &str) -> Option<DriverRun<'_>>;
+
+    /// Returns whether the driver fits on an offered agent that `is_allowed` accepts.
+    fn has_room(&self, name: &str, is_allowed: impl Fn(&AgentId) -> bool) -> bool;
+}
+
+/// One generation of a driver.
+pub(crate) struct DriverRun<'a> {
+    pub(crate) generation: u64,
+    pub(crate) agent: AgentId,
+    pub(crate) role: &'a str,
+    /// The wait that justifies a move, or `None` if the driver is never moved.
+    pub(crate) min_wait_ms: Option<u64>,
+    /// The age of the run, if it succeeded a run on another agent under an earlier leader.
+    pub(crate) inherited_move_age_ms: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Order {
+    /// Asks the agent to test its disk, the leader and these peers.
+    Probe {
+        agent: AgentId,
+        peers: BTreeSet<AgentId>,
+    },
+    /// Treats the agent as silent. It is repeated, because some drivers move only after a longer wait.
+    Isolate {
+        agent: AgentId,
+        waited_ms: u64,
+    },
+    MarkUnreachable(AgentId),
+    Release(AgentId),
+    MoveDriver {
+        name: String,
+        subject: Subject,
+    },
+    GiveWay(Cause),
+}

@@ -1,0 +1,398 @@
+//! Rules for drivers: which are stalled, and which would do better on another host.
+//!
+//! A driver's report can move only that driver. Its budget is shared only within its role, so that it cannot delay the
+//! drivers of other teams either.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tepui_proto::observation::{Cause, Observation, Subject};
+
+use super::cluster::{Cluster, DriverRun, Order};
+use super::evidence::{Report, ReportedWait, to_agent};
+use super::panel::{Lead, Panel};
+use super::pause::GrowingPause;
+use super::round::Round;
+use super::verdict::{Action, Finding, Verdict};
+
+const FIRST_MOVE_PAUSE_MS: u64 = 5_000;
+/// Time between the moves of two drivers of one role.
+const MOVE_INTERVAL_MS: u64 = 1_000;
+/// Time for a driver that has moved because of a service to run into the same fault again.
+const TRIAL_MS: u64 = 10_000;
+/// A shorter time without a step is no stall. It also lets a verdict on a driver's only awaited agent come first.
+const MIN_STALL_MS: u64 = 5_000;
+/// For how long a driver avoids the hosts that it was moved from.
+const AVOID_HOSTS_MS: u64 = 600_000;
+/// For how long the verdict that moved a driver is shown.
+const SHOW_MOVE_MS: u64 = 30_000;
+
+#[derive(Debug, Default)]
+pub(super) struct DriverRules {
+    progress: BTreeMap<String, Progress>,
+    histories: BTreeMap<String, MoveHistory>,
+    /// By role, the earliest time of the next move.
+    next_move_ms: BTreeMap<(String, FaultScope), u64>,
+}
+
+#[derive(Debug)]
+struct Progress {
+    generation: u64,
+    steps: Option<u64>,
+    stepped_ms: u64,
+    step_timeout_ms: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct MoveHistory {
+    pause: GrowingPause,
+    episodes: BTreeMap<FaultScope, Episode>,
+    last_move: Option<Move>,
+}
+
+/// One fault, as it follows a driver from host to host.
+#[derive(Debug, Default)]
+struct Episode {
+    /// The hosts that the driver has left, or on which another driver has the same wait.
+    tried_hosts: BTreeSet<String>,
+    seen_ms: u64,
+}
+
+#[derive(Debug)]
+struct Move {
+    at_ms: u64,
+    verdict: Verdict,
+    avoided_hosts: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FaultScope {
+    Cluster,
+    Outside,
+}
+
+/// What the evidence says about one wait of a driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Blame {
+    /// The driver's own host.
+    Observer,
+    /// Either end, which a trial on another host can tell.
+    Unknown,
+    /// A move would not help.
+    Elsewhere,
+}
+
+/// One lasting wait of a driver.
+struct Complaint<'a> {
+    name: &'a str,
+    run: &'a DriverRun<'a>,
+    subject: &'a Subject,
+    wait: ReportedWait,
+    blame: Blame,
+}
+
+/// By role and outside service, the hosts of the drivers that wait for it.
+type ServiceWaits<'a> = BTreeMap<(&'a str, &'a Subject), BTreeSet<&'a str>>;
+
+impl DriverRules {
+    /// Records a driver's steps. Returns whether its last report came from another generation.
+    pub(super) fn record(
+        &mut self,
+        now_ms: u64,
+        name: &str,
+        generation: u64,
+        observation: &Observation,
+    ) -> bool {
+        let known = self.progress.get(name).filter(|known| known.generation == generation);
+        let is_new = known.is_none();
+        let unchanged = known.filter(|known| known.steps == observation.steps);
+
+        let progress = Progress {
+            generation,
+            steps: observation.steps,
+            stepped_ms: unchanged.map_or(now_ms, |known| known.stepped_ms),
+            step_timeout_ms: observation.step_timeout_ms,
+        };
+        self.progress.insert(name.to_owned(), progress);
+        is_new
+    }
+
+    pub(super) fn excuse_leader_pause(&mut self, now_ms: u64) {
+        for progress in self.progress.values_mut() {
+            progress.stepped_ms = now_ms;
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.histories.is_empty() && self.progress.values().all(|progress| progress.step_timeout_ms.is_none())
+    }
+
+    pub(super) fn avoided_hosts(&self, name: &str) -> Option<&BTreeSet<String>> {
+        Some(&self.histories.get(name)?.last_move.as_ref()?.avoided_hosts)
+    }
+
+    pub(super) fn judge(&mut self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
+        self.expire(round);
+        self.find_stalls(round, panel);
+
+        let cluster = round.cluster;
+        let mut waiting = Vec::new();
+        let mut service_waits = ServiceWaits::new();
+        for (name, report) in &round.evidence.drivers {
+            if report.waits.is_empty() || !self.progress.contains_key(name) {
+                continue;
+            }
+
+            let Some(run) = cluster.find_run(name) else { continue };
+            for subject in
+                report.waits.keys().filter(|subject| FaultScope::of(subject) == FaultScope::Outside)
+            {
+                service_waits.entry((run.role, subject)).or_default().extend(cluster.host_of(&run.agent));
+            }
+            waiting.push((name, report, run));
+        }
+
+        for (name, report, run) in &waiting {
+            panel.add_suspect(round.now_ms, Lead::Driver, &run.agent);
+            for peer in report.list_awaited_agents().filter(|peer| cluster.is_connected(peer)) {
+                panel.add_suspect(round.now_ms, Lead::Driver, &peer);
+            }
+
+            for subject in report.waits.keys() {
+                let Some(wait) = round.evidence.find_lasting(report, subject) else { continue };
+                let Some(blame) = self.assign_blame(round, panel, name, run, subject, wait) else { continue };
+                let complaint = Complaint { name, run, subject, wait, blame };
+                let action = self.choose_action(round, &complaint, &service_waits);
+                round.conclude(complaint.to_finding(), wait, action);
+                if action == Action::Moved {
+                    self.move_driver(round, &complaint);
+                    break;
+                }
+            }
+        }
+
+        let moves = self.histories.values().filter_map(|history| history.last_move.as_ref());
+        for moved in moves.filter(|moved| round.now_ms < moved.at_ms + SHOW_MOVE_MS) {
+            round.verdicts.entry(moved.verdict.finding.clone()).or_insert_with(|| moved.verdict.clone());
+        }
+    }
+
+    fn expire(&mut self, round: &Round<'_, impl Cluster>) {
+        let now_ms = round.now_ms;
+        let cluster = round.cluster;
+        self.progress.retain(|name, known| {
+            cluster.find_run(name).is_some_and(|run| run.generation == known.generation)
+        });
+        self.next_move_ms.retain(|_, at_ms| now_ms < *at_ms);
+
+        self.histories.retain(|name, history| {
+            history.episodes.retain(|scope, episode| {
+                // Only a driver that runs can show that the fault is over.
+                if cluster.find_run(name).is_none() {
+                    episode.seen_ms = now_ms;
+                }
+                now_ms < episode.seen_ms + scope.calm_ms()
+            });
+            history.last_move.take_if(|moved| now_ms >= moved.at_ms + AVOID_HOSTS_MS);
+            cluster.has_driver(name) && (history.last_move.is_some() || !history.episodes.is_empty())
+        });
+    }
+
+    fn find_stalls(&self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
+        for (name, progress) in &self.progress {
+            let waited_ms = round.now_ms - progress.stepped_ms;
+            let is_overdue = progress.step_timeout_ms.is_some_and(|ms| waited_ms >= ms.max(MIN_STALL_MS));
+            if !is_overdue || mutant!("judge-ignores-stalls") {
+                continue;
+            }
+
+            let Some(run) = round.cluster.find_run(name) else { continue };
+            panel.add_suspect(round.now_ms, Lead::Driver, &run.agent);
+
+            let waits = round.evidence.drivers.get(name).into_iter().flat_map(|report| &report.waits);
+            let longest = waits.max_by_key(|(_, wait)| wait.waited_ms);
+            let subject = longest.map(|(subject, _)| subject.clone());
+            let cause = longest.map_or(Cause::Link, |(_, wait)| wait.cause);
+            let finding = Finding::StalledDriver { driver: name.clone(), agent: run.agent, subject };
+            round
+                .verdicts
+                .insert(finding.clone(), Verdict { finding, cause, waited_ms, action: Action::Report });
+        }
+    }
+
+    /// Returns `None` if a silent or impaired host already explains the wait.
+    fn assign_blame(
+        &self,
+        round: &Round<'_, impl Cluster>,
+        panel: &Panel,
+        name: &str,
+        run: &DriverRun<'_>,
+        subject: &Subject,
+        wait: ReportedWait,
+    ) -> Option<Blame> {
+        let is_explained_by_peer = to_agent(subject)
+            .is_some_and(|peer| round.is_impaired(&peer) || !round.cluster.is_responsive(&peer));
+        let is_explained_by_leader = *subject == Subject::Leader && round.is_leader_cut_off;
+        if round.is_isolated(&run.agent) || is_explained_by_peer || is_explained_by_leader {
+            return None;
+        }
+
+        Some(match subject {
+            Subject::OwnDisk | Subject::Leader
+                if panel.are_others_better(round, &run.agent, subject, wait.waited_ms) =>
+            {
+                Blame::Observer
+            }
+            Subject::Service(_) => Blame::Unknown,
+            Subject::Agent(_) if is_healthy_peer(round, run, subject, wait) => {
+                let progress = self.progress.get(name)?;
+                let stalled_ms = wait.waited_ms.min(round.now_ms - progress.stepped_ms);
+                if misses_most_peers(round, run, round.evidence.drivers.get(name)?) {
+                    Blame::Observer
+                } else if progress.step_timeout_ms.is_some() && stalled_ms >= MIN_STALL_MS {
+                    Blame::Unknown
+                } else {
+                    Blame::Elsewhere
+                }
+            }
+            _ => Blame::Elsewhere,
+        })
+    }
+
+    /// Applies the budget.
+    fn choose_action(
+        &mut self,
+        round: &Round<'_, impl Cluster>,
+        complaint: &Complaint<'_>,
+        service_waits: &ServiceWaits<'_>,
+    ) -> Action {
+        let Complaint { name, run, subject, wait, blame } = *complaint;
+        let Some(min_wait_ms) = run.min_wait_ms else { return Action::Report };
+        let max_moves = match blame {
+            Blame::Elsewhere => return Action::Report,
+            Blame::Unknown if mutant!("judge-never-tries") => return Action::Report,
+            Blame::Observer if mutant!("judge-keeps-impaired-driver") => return Action::Report,
+            Blame::Unknown => 1,
+            // The second host may have a fault of its own.
+            Blame::Observer => 2,
+        };
+
+        let scope = FaultScope::of(subject);
+        let history = self.histories.entry(name.to_owned()).or_default();
+        let episode = history.episodes.entry(scope).or_default();
+        episode.seen_ms = round.now_ms;
+
+        let own_host = round.cluster.host_of(&run.agent);
+        let mut waiting_hosts = service_waits.get(&(run.role, subject)).into_iter().flatten();
+        episode
+            .tried_hosts
+            .extend(waiting_hosts.find(|host| Some(**host) != own_host).map(|host| (*host).to_owned()));
+
+        // An earlier leader's trial shows as a run that has waited since its start.
+        let was_tried_earlier = blame == Blame::Unknown
+            && run
+                .inherited_move_age_ms
+                .is_some_and(|age_ms| age_ms <= wait.waited_ms.saturating_add(TRIAL_MS));
+        if was_tried_earlier {
+            episode.tried_hosts.extend(own_host.map(str::to_owned));
+        }
+        if episode.tried_hosts.len() >= max_moves && !mutant!("judge-tries-every-host") {
+            return Action::TriedElsewhere;
+        }
+
+        let is_role_moving = self.next_move_ms.contains_key(&(run.role.to_owned(), scope));
+        if is_role_moving || !history.pause.is_over(round.now_ms) || wait.waited_ms < min_wait_ms {
+            return Action::Postponed;
+        }
+
+        let tried_hosts = history.list_tried_hosts();
+        let has_better_host = round.cluster.has_room(name, |agent| {
+            let host = round.cluster.host_of(agent);
+            host != own_host
+                && host.is_some_and(|host| !tried_hosts.contains(host))
+                && !round.is_impaired(agent)
+        });
+        if has_better_host || mutant!("judge-moves-anywhere") { Action::Moved } else { Action::NoBetterHost }
+    }
+
+    fn move_driver(&mut self, round: &mut Round<'_, impl Cluster>, complaint: &Complaint<'_>) {
+        let Complaint { name, run, subject, wait, .. } = *complaint;
+        let scope = FaultScope::of(subject);
+        let interval_ms = if scope == FaultScope::Outside { TRIAL_MS } else { MOVE_INTERVAL_MS };
+        self.next_move_ms.insert((run.role.to_owned(), scope), round.now_ms + interval_ms);
+
+        let history = self.histories.entry(name.to_owned()).or_default();
+        history.pause.start(round.now_ms, FIRST_MOVE_PAUSE_MS);
+        let host = round.cluster.host_of(&run.agent).map(str::to_owned);
+        history.episodes.entry(scope).or_default().tried_hosts.extend(host);
+
+        let finding = complaint.to_finding();
+        let verdict =
+            Verdict { finding, cause: wait.cause, waited_ms: wait.waited_ms, action: Action::Moved };
+        history.last_move =
+            Some(Move { at_ms: round.now_ms, verdict, avoided_hosts: history.list_tried_hosts() });
+        round.orders.push(Order::MoveDriver { name: name.to_owned(), subject: subject.clone() });
+    }
+}
+
+impl MoveHistory {
+    fn list_tried_hosts(&self) -> BTreeSet<String> {
+        self.episodes.values().flat_map(|episode| &episode.tried_hosts).cloned().collect()
+    }
+}
+
+impl FaultScope {
+    fn of(subject: &Subject) -> Self {
+        if matches!(subject, Subject::Service(_)) { Self::Outside } else { Self::Cluster }
+    }
+
+    /// Returns for how long a driver must run without such a wait before the next one counts as a new fault.
+    fn calm_ms(self) -> u64 {
+        match self {
+            Self::Cluster => 20_000,
+            Self::Outside => 60_000,
+        }
+    }
+}
+
+impl Complaint<'_> {
+    fn to_finding(&self) -> Finding {
+        let driver = self.name.to_owned();
+        let agent = self.run.agent.clone();
+        let subject = self.subject.clone();
+        match self.blame {
+            Blame::Observer => Finding::ImpairedDriver { driver, agent, subject },
+            Blame::Unknown | Blame::Elsewhere => Finding::BrokenPath { driver, agent, subject },
+        }
+    }
+}
+
+/// Returns whether a driver's wait is for the network to another machine, whose agent passes its own probes.
+fn is_healthy_peer(
+    round: &Round<'_, impl Cluster>,
+    run: &DriverRun<'_>,
+    subject: &Subject,
+    wait: ReportedWait,
+) -> bool {
+    let Some(peer) = to_agent(subject) else { return false };
+    let reaches = |subject| round.evidence.reaches(round.now_ms, &peer, subject);
+
+    wait.cause != Cause::Disk
+        && !round.share_host(&run.agent, &peer)
+        && !round.is_impaired(&peer)
+        && reaches(&Subject::OwnDisk)
+        && reaches(&Subject::Leader)
+}
+
+/// Returns whether a driver waits for several healthy agents, and reaches fewer.
+fn misses_most_peers(round: &Round<'_, impl Cluster>, run: &DriverRun<'_>, report: &Report) -> bool {
+    let is_missed = |subject: &&Subject| {
+        round
+            .evidence
+            .find_lasting(report, subject)
+            .is_some_and(|wait| is_healthy_peer(round, run, subject, wait))
+    };
+    let missed = report.waits.keys().filter(is_missed).count();
+    let reached =
+        report.reached.iter().filter_map(to_agent).filter(|peer| !round.share_host(&run.agent, peer));
+    missed > reached.count().max(1)
+}

@@ -1,0 +1,178 @@
+//! Evidence: the latest report of each observer, and for how long each of its waits counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tepui_proto::observation::{Cause, MAX_TARGETS, Observation, Subject};
+
+use super::verdict::Observer;
+use crate::ids::AgentId;
+
+/// Shorter waits lead to no verdict.
+const MIN_WAIT_MS: u64 = 3_000;
+/// The leader must itself have watched a wait for this long, so that one late report proves nothing, and the panel has
+/// time to run into the same fault.
+const MIN_WATCH_MS: u64 = 1_500;
+const REPORT_LIFETIME_MS: u64 = 3_000;
+/// An older report may predate the fault, so it vouches for nothing.
+const MAX_VOUCHING_AGE_MS: u64 = 1_000;
+/// For how long an agent's longest wait for its disk is remembered.
+const DISK_MEMORY_MS: u64 = 60_000;
+/// An agent reports slow syncs only after they have lasted this long.
+const CRAWL_DETECTION_MS: u64 = 8_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    pub(super) agents: BTreeMap<AgentId, Report>,
+    pub(super) masters: BTreeMap<u64, Report>,
+    pub(super) drivers: BTreeMap<String, Report>,
+    slow_disks: BTreeMap<AgentId, DiskPeak>,
+    /// The agents whose every sync has recently been slow, though too short for a wait, and when they last said so.
+    pub(super) crawling_disks: BTreeMap<AgentId, u64>,
+    /// When the leader was last new, busy with returning agents or slow to commit. Everybody waits for it then.
+    pub(super) leader_busy_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    at_ms: u64,
+    pub(super) waits: BTreeMap<Subject, ReportedWait>,
+    pub(super) reached: BTreeSet<Subject>,
+    crawling_since_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReportedWait {
+    pub(super) cause: Cause,
+    pub(super) waited_ms: u64,
+    first_seen_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct DiskPeak {
+    waited_ms: u64,
+    at_ms: u64,
+}
+
+impl Evidence {
+    pub(super) fn record(&mut self, now_ms: u64, observer: Observer, observation: &Observation) {
+        match observer {
+            Observer::Master(node_id) => {
+                self.masters.entry(node_id).or_default().replace(now_ms, observation)
+            }
+            Observer::Driver(name) => self.drivers.entry(name).or_default().replace(now_ms, observation),
+            Observer::Agent(id) => {
+                let report = self.agents.entry(id.clone()).or_default();
+                report.replace(now_ms, observation);
+
+                if report.crawling_since_ms.is_some() {
+                    self.crawling_disks.insert(id.clone(), now_ms);
+                }
+                if let Some(wait) = report.waits.get(&Subject::OwnDisk) {
+                    let peak = self.slow_disks.entry(id).or_default();
+                    if wait.waited_ms >= peak.waited_ms {
+                        *peak = DiskPeak { waited_ms: wait.waited_ms, at_ms: now_ms };
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        self.agents.retain(|_, report| report.is_current(now_ms));
+        self.masters.retain(|_, report| report.is_current(now_ms));
+        self.drivers.retain(|_, report| report.is_current(now_ms));
+        self.slow_disks.retain(|_, peak| now_ms < peak.at_ms + DISK_MEMORY_MS);
+        self.crawling_disks.retain(|_, at_ms| now_ms < *at_ms + DISK_MEMORY_MS);
+    }
+
+    /// Forgets that an agent's disk was slow, because the cause was its own and not a load on all hosts.
+    pub(super) fn forget_slow_disk(&mut self, agent: &AgentId) {
+        self.slow_disks.remove(agent);
+    }
+
+    pub(super) fn has_waits(&self) -> bool {
+        let mut reports = self.agents.values().chain(self.masters.values()).chain(self.drivers.values());
+        reports.any(|report| !report.waits.is_empty())
+    }
+
+    /// Returns the report's wait for a subject if it is long enough for a verdict.
+    pub(super) fn find_lasting(&self, report: &Report, subject: &Subject) -> Option<ReportedWait> {
+        let wait = report.waits.get(subject)?;
+        let is_excused = *subject == Subject::Leader && report.at_ms < self.leader_busy_ms + MIN_WAIT_MS;
+        let is_long = wait.waited_ms >= MIN_WAIT_MS && report.at_ms >= wait.first_seen_ms + MIN_WATCH_MS;
+        (!is_excused && (is_long || mutant!("judge-short-waits-count"))).then_some(*wait)
+    }
+
+    /// Returns whether the agent has just reported that it reaches the subject.
+    pub(super) fn reaches(&self, now_ms: u64, agent: &AgentId, subject: &Subject) -> bool {
+        let report = self.agents.get(agent);
+        report.is_some_and(|report| {
+            now_ms <= report.at_ms + MAX_VOUCHING_AGE_MS && report.reached.contains(subject)
+        })
+    }
+
+    pub(super) fn waits_for_agent(&self, observer: &AgentId, peer: &AgentId) -> bool {
+        self.agents.get(observer).is_some_and(|report| report.waits.contains_key(&to_subject(peer)))
+    }
+
+    /// Returns the agent's longest recent wait for its disk, or 0.
+    pub(super) fn disk_peak_ms(&self, agent: &AgentId) -> u64 {
+        self.slow_disks.get(agent).map_or(0, |peak| peak.waited_ms)
+    }
+}
+
+impl Report {
+    fn is_current(&self, now_ms: u64) -> bool {
+        now_ms < self.at_ms + REPORT_LIFETIME_MS
+    }
+
+    fn replace(&mut self, now_ms: u64, observation: &Observation) {
+        let mut earlier = std::mem::take(&mut self.waits);
+        if !self.is_current(now_ms) {
+            earlier.clear();
+        }
+
+        for wait in observation.waits.iter().take(MAX_TARGETS) {
+            let Some(subject) = wait.target.as_ref().and_then(Subject::from_target) else { continue };
+            let first_seen_ms = earlier.get(&subject).map_or(now_ms, |known| known.first_seen_ms);
+            self.waits.insert(
+                subject,
+                ReportedWait { cause: wait.cause(), waited_ms: wait.waited_ms(), first_seen_ms },
+            );
+        }
+
+        self.reached =
+            observation.reached.iter().take(MAX_TARGETS).filter_map(Subject::from_target).collect();
+        self.crawling_since_ms = observation.slow_sync_ms.map(|_| self.crawling_since_ms.unwrap_or(now_ms));
+        self.at_ms = now_ms;
+    }
+
+    /// Returns the time for which all syncs have been slow, as a wait.
+    pub(super) fn find_crawl(&self) -> Option<ReportedWait> {
+        let first_seen_ms =
+            self.crawling_since_ms.filter(|since_ms| self.at_ms >= since_ms + MIN_WATCH_MS)?;
+        Some(ReportedWait {
+            cause: Cause::Disk,
+            waited_ms: CRAWL_DETECTION_MS + self.at_ms - first_seen_ms,
+            first_seen_ms,
+        })
+    }
+
+    /// Returns whether the observer waits for its disk or the leader, without which an agent can do no work.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.waits.contains_key(&Subject::OwnDisk) || self.waits.contains_key(&Subject::Leader)
+    }
+
+    pub(super) fn list_awaited_agents(&self) -> impl Iterator<Item = AgentId> {
+        self.waits.keys().filter_map(to_agent)
+    }
+}
+
+pub(super) fn to_subject(agent: &AgentId) -> Subject {
+    Subject::Agent(agent.as_str().to_owned())
+}
+
+pub(super) fn to_agent(subject: &Subject) -> Option<AgentId> {
+    let Subject::Agent(id) = subject else { return None };
+    Some(AgentId::from(id.as_str()))
+}

@@ -1,0 +1,187 @@
+//! The judge's state, and its rounds. Each round applies all rules to the current evidence.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tepui_proto::observation::{Observation, Subject};
+
+use super::agents::AgentRules;
+use super::cluster::{Cluster, Order};
+use super::drivers::DriverRules;
+use super::evidence::{Evidence, ReportedWait};
+use super::masters::MasterRules;
+use super::panel::Panel;
+use super::verdict::{Action, Finding, Observer, Verdict};
+use crate::ids::AgentId;
+
+/// The interval of rounds while anybody waits.
+pub(crate) const ROUND_MS: u64 = 200;
+/// The interval while the judge only times the steps of drivers.
+const IDLE_ROUND_MS: u64 = 1_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Judge {
+    evidence: Evidence,
+    panel: Panel,
+    masters: MasterRules,
+    agents: AgentRules,
+    drivers: DriverRules,
+    /// The agents that the last round found impaired, whether or not the budget allowed their isolation.
+    impaired: BTreeSet<AgentId>,
+}
+
+/// The result of a round.
+pub(crate) struct Ruling {
+    pub(crate) verdicts: Vec<Verdict>,
+    pub(crate) orders: Vec<Order>,
+    /// `None` if no round is needed before the next observation.
+    pub(crate) next_round_ms: Option<u64>,
+}
+
+/// What the rules of one round read, and what they have concluded so far.
+pub(super) struct Round<'a, C> {
+    pub(super) now_ms: u64,
+    pub(super) cluster: &'a C,
+    pub(super) evidence: &'a Evidence,
+    pub(super) is_leader_cut_off: bool,
+    pub(super) verdicts: BTreeMap<Finding, Verdict>,
+    pub(super) orders: Vec<Order>,
+}
+
+impl Judge {
+    /// Records the observation of an agent or a master.
+    pub(crate) fn record(&mut self, now_ms: u64, observer: Observer, observation: &Observation) {
+        if let Observer::Agent(agent) = &observer {
+            self.record_heard(now_ms, agent);
+        }
+
+        // Without a symptom, only the end of a wait or the result of a probe is news.
+        let has_symptom = !observation.waits.is_empty() || observation.slow_sync_ms.is_some();
+        if has_symptom || !self.panel.is_idle() || self.evidence.has_waits() {
+            self.evidence.record(now_ms, observer, observation);
+        }
+    }
+
+    /// Records a renewal by a driver's current generation.
+    pub(crate) fn record_driver(
+        &mut self,
+        now_ms: u64,
+        name: &str,
+        generation: u64,
+        observation: Option<&Observation>,
+    ) {
+        let is_new_run = observation.is_some_and(|seen| self.drivers.record(now_ms, name, generation, seen));
+        let waiting = observation.filter(|seen| !seen.waits.is_empty());
+        if is_new_run || waiting.is_none() {
+            self.evidence.drivers.remove(name);
+        }
+        if let Some(observation) = waiting {
+            self.evidence.record(now_ms, Observer::Driver(name.to_owned()), observation);
+        }
+    }
+
+    /// Records that an agent's process lives.
+    pub(crate) fn record_heard(&mut self, now_ms: u64, agent: &AgentId) {
+        if let Some(isolation) = self.agents.isolated.get_mut(agent) {
+            isolation.heard_ms = now_ms;
+        }
+    }
+
+    /// Records a time at which a wait for the leader was no sign of a broken path.
+    pub(crate) fn record_leader_busy(&mut self, at_ms: u64) {
+        self.evidence.leader_busy_ms = self.evidence.leader_busy_ms.max(at_ms);
+    }
+
+    /// Records that the leader itself has not run for a while, which must count against nobody.
+    pub(crate) fn excuse_leader_pause(&mut self, now_ms: u64) {
+        self.record_leader_busy(now_ms);
+        self.agents.excuse_leader_pause(now_ms);
+        self.drivers.excuse_leader_pause(now_ms);
+    }
+
+    pub(crate) fn run_round(&mut self, now_ms: u64, cluster: &impl Cluster) -> Ruling {
+        self.evidence.expire(now_ms);
+        for agent in self.agents.isolated.keys() {
+            self.evidence.forget_slow_disk(agent);
+        }
+
+        let mut round = Round {
+            now_ms,
+            cluster,
+            evidence: &self.evidence,
+            is_leader_cut_off: false,
+            verdicts: BTreeMap::new(),
+            orders: Vec::new(),
+        };
+        // Each step leaves alone the waits that an earlier one has explained.
+        self.masters.judge(&mut round);
+        self.agents.judge(&mut round, &mut self.panel);
+        self.drivers.judge(&mut round, &mut self.panel);
+        self.panel.examine(&mut round);
+
+        self.impaired.clear();
+        for finding in round.verdicts.keys() {
+            if let Finding::ImpairedAgent { agent } = finding {
+                self.impaired.insert(agent.clone());
+            }
+        }
+
+        let next_round_ms = if !self.panel.is_idle() || self.evidence.has_waits() {
+            Some(now_ms + ROUND_MS)
+        } else if !self.drivers.is_idle() || !self.evidence.agents.is_empty() {
+            Some(now_ms + IDLE_ROUND_MS)
+        } else {
+            None
+        };
+        Ruling { verdicts: round.verdicts.into_values().collect(), orders: round.orders, next_round_ms }
+    }
+
+    pub(crate) fn is_isolated(&self, agent: &AgentId) -> bool {
+        self.agents.isolated.contains_key(agent)
+    }
+
+    pub(crate) fn list_isolated(&self) -> impl Iterator<Item = &AgentId> {
+        self.agents.isolated.keys()
+    }
+
+    pub(crate) fn impaired_agents(&self) -> &BTreeSet<AgentId> {
+        &self.impaired
+    }
+
+    /// Returns the hosts from which a driver was recently moved.
+    pub(crate) fn avoided_hosts(&self, driver: &str) -> Option<&BTreeSet<String>> {
+        self.drivers.avoided_hosts(driver)
+    }
+
+    /// Returns whether an agent reports a wait that a change of the leader does not end.
+    pub(crate) fn has_own_fault(&self, agent: &AgentId) -> bool {
+        let report = self.evidence.agents.get(agent);
+        report.is_some_and(|report| {
+            report.waits.contains_key(&Subject::OwnDisk) || report.list_awaited_agents().count() > 1
+        })
+    }
+}
+
+impl<C: Cluster> Round<'_, C> {
+    pub(super) fn conclude(&mut self, finding: Finding, wait: ReportedWait, action: Action) {
+        self.verdicts.insert(
+            finding.clone(),
+            Verdict { finding, cause: wait.cause, waited_ms: wait.waited_ms, action },
+        );
+    }
+
+    pub(super) fn is_impaired(&self, agent: &AgentId) -> bool {
+        self.find_verdict(agent).is_some()
+    }
+
+    pub(super) fn is_isolated(&self, agent: &AgentId) -> bool {
+        self.find_verdict(agent).is_some_and(|verdict| verdict.action == Action::Moved)
+    }
+
+    pub(super) fn share_host(&self, one: &AgentId, other: &AgentId) -> bool {
+        self.cluster.host_of(one) == self.cluster.host_of(other)
+    }
+
+    fn find_verdict(&self, agent: &AgentId) -> Option<&Verdict> {
+        self.verdicts.get(&Finding::ImpairedAgent { agent: agent.clone() })
+    }
+}

@@ -1,0 +1,269 @@
+//! Tests of the judge with a driver on one of several hosts. The simulation's liveness mode covers the product of
+//! faults; these cover timing, trust and cost.
+
+use tepui_proto::observation::{Cause, Observation, Subject};
+
+use super::*;
+use crate::judge::{Action, Finding, Observer};
+use crate::master::Input;
+
+const STEP_MS: u64 = 250;
+const THREE_HOSTS: [&str; 3] = ["10.0.1.1", "10.0.1.2", "10.0.1.3"];
+
+/// A driver that starts on the first agent, and what everybody waits for.
+struct Hosts {
+    fixture: Fixture,
+    agents: Vec<AgentPeer>,
+    launched: DriverLaunch,
+    agent_waits: Vec<(usize, Subject)>,
+    driver_waits: Vec<Subject>,
+    waited_ms: u64,
+    probes: usize,
+}
+
+impl Hosts {
+    fn new(ips: &[&str], other_resources: &str) -> Self {
+        let mut fixture = Fixture::new();
+        let mut home = fixture.harness.agent_at(ips[0], "cpus:4;mem:1024");
+        fixture.submit(spec_with(Policy::OnFailure));
+        let launched = fixture.take_launch(&mut home);
+        fixture.report(&mut home, &launched, TaskState::TaskRunning);
+
+        let mut agents = vec![home];
+        agents.extend(ips[1..].iter().map(|ip| fixture.harness.agent_at(ip, other_resources)));
+        let mut hosts = Self {
+            fixture,
+            agents,
+            launched,
+            agent_waits: Vec::new(),
+            driver_waits: Vec::new(),
+            waited_ms: 0,
+            probes: 0,
+        };
+        hosts.run(5_000);
+        hosts.waited_ms = 0;
+        hosts
+    }
+
+    fn three() -> Self {
+        Self::new(&THREE_HOSTS, "cpus:4;mem:1024")
+    }
+
+    fn observe(&self, waits: &[Subject]) -> Observation {
+        let reached =
+            [Subject::OwnDisk, Subject::Leader].into_iter().filter(|subject| !waits.contains(subject));
+        let reported = if self.waited_ms >= 1_000 { waits } else { &[] };
+        Observation {
+            waits: reported.iter().map(|subject| subject.to_wait(Cause::Link, self.waited_ms)).collect(),
+            reached: reached.map(|subject| subject.to_target()).collect(),
+            ..Default::default()
+        }
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / STEP_MS {
+            self.fixture.harness.advance(STEP_MS);
+            self.waited_ms += STEP_MS;
+            for index in 0..self.agents.len() {
+                self.step_agent(index);
+            }
+
+            let call = call::RenewLease {
+                name: Some("d".into()),
+                generation: Some(self.launched.generation),
+                observation: Some(self.observe(&self.driver_waits)),
+            };
+            self.fixture.harness.operator(OperatorCall::RenewLease(call), Some(&self.launched.token));
+        }
+    }
+
+    fn step_agent(&mut self, index: usize) {
+        let own = self.agent_waits.iter().filter(|(agent, _)| *agent == index);
+        let observation = self.observe(&own.map(|(_, subject)| subject.clone()).collect::<Vec<_>>());
+        let agent = &mut self.agents[index];
+        self.fixture
+            .harness
+            .input(Input::Observed { observer: Observer::Agent(agent.id.clone()), observation });
+
+        let driver = self.fixture.harness.registry.drivers["d"].clone();
+        if driver.generation > self.launched.generation && driver.agent_id == agent.id.as_str() {
+            self.launched = self.fixture.take_launch(agent);
+            self.fixture.report(agent, &self.launched, TaskState::TaskRunning);
+        }
+
+        let harness = &mut self.fixture.harness;
+        while let Some(event) = harness.try_agent_event(agent) {
+            self.probes += usize::from(event.probe.is_some());
+        }
+        if harness.is_closed(agent.connection) {
+            harness.send_register(agent);
+        } else {
+            harness.pong(agent);
+        }
+    }
+
+    fn generation(&self) -> u64 {
+        self.fixture.driver().generation()
+    }
+
+    fn is_silent(&self, index: usize) -> bool {
+        self.fixture.harness.registry.is_agent_silent(&self.agents[index].id)
+    }
+
+    fn verdicts(&self) -> Vec<(Finding, Action)> {
+        let verdicts = self.fixture.harness.master.local_view().verdicts;
+        verdicts.iter().map(|verdict| (verdict.finding.clone(), verdict.action)).collect()
+    }
+
+    fn accuse_other_agents(&mut self) {
+        self.driver_waits =
+            self.agents[1..].iter().map(|agent| Subject::Agent(agent.id.to_string())).collect();
+    }
+}
+
+#[test]
+fn an_agent_with_a_hung_disk_is_silent_then_unreachable_and_returns_after_the_repair() {
+    let mut hosts = Hosts::three();
+    let agent = hosts.agents[0].id.clone();
+    hosts.agent_waits = vec![(0, Subject::OwnDisk)];
+    hosts.run(2_750);
+    assert!(hosts.verdicts().is_empty() && !hosts.is_silent(0));
+
+    hosts.run(750);
+    assert_eq!(hosts.verdicts(), [(Finding::ImpairedAgent { agent: agent.clone() }, Action::Moved)]);
+    assert!(hosts.is_silent(0));
+    assert_eq!(hosts.generation(), 2);
+
+    hosts.run(27_000);
+    assert!(hosts.fixture.harness.registry.agent_index.unreachable.contains(&agent));
+
+    hosts.fixture.harness.elect();
+    for _ in 0..40 {
+        hosts.run(STEP_MS);
+        assert!(hosts.is_silent(0), "a new leader has admitted it");
+    }
+
+    hosts.agent_waits.clear();
+    hosts.run(4_000);
+    assert!(hosts.verdicts().is_empty() && !hosts.is_silent(0));
+    assert_eq!(hosts.generation(), 2);
+}
+
+#[test]
+fn a_lone_agent_keeps_its_roles() {
+    let mut hosts = Hosts::new(&["10.0.1.1"], "");
+    hosts.agent_waits = vec![(0, Subject::OwnDisk)];
+    hosts.run(30_000);
+
+    let agent = hosts.agents[0].id.clone();
+    assert_eq!(hosts.verdicts(), [(Finding::ImpairedAgent { agent }, Action::NoBetterHost)]);
+    assert!(!hosts.is_silent(0) && hosts.generation() == 1);
+}
+
+#[test]
+fn a_driver_that_accuses_others_moves_only_itself() {
+    let mut hosts = Hosts::three();
+    hosts.accuse_other_agents();
+    hosts.run(3_500);
+    assert_eq!(hosts.generation(), 2);
+
+    hosts.run(10_000);
+    assert!((0..3).all(|index| !hosts.is_silent(index)));
+}
+
+#[test]
+fn an_observation_without_the_drivers_token_has_no_effect() {
+    let mut hosts = Hosts::three();
+    hosts.launched.token = "another".to_owned();
+    hosts.accuse_other_agents();
+    hosts.run(6_000);
+    assert_eq!((hosts.generation(), hosts.probes), (1, 0));
+}
+
+#[test]
+fn a_driver_stays_unless_another_machine_has_room() {
+    let one_machine = Hosts::new(&["127.0.0.1", "127.0.0.2", "127.0.0.3"], "cpus:4;mem:1024");
+    for mut hosts in [one_machine, Hosts::new(&THREE_HOSTS, "cpus:0.5;mem:1024")] {
+        hosts.accuse_other_agents();
+        hosts.driver_waits.extend([Subject::Leader, Subject::Service("sink:80".to_owned())]);
+        hosts.run(10_000);
+        assert_eq!((hosts.generation(), hosts.verdicts().len()), (1, 4));
+    }
+}
+
+#[test]
+fn a_new_leader_does_not_repeat_the_trial_for_a_service() {
+    let mut hosts = Hosts::three();
+    hosts.driver_waits = vec![Subject::Service("sink:80".to_owned())];
+    hosts.run(20_000);
+    assert_eq!(hosts.generation(), 2);
+
+    hosts.fixture.harness.elect();
+    hosts.run(20_000);
+    assert_eq!((hosts.generation(), hosts.verdicts()[0].1), (2, Action::TriedElsewhere));
+}
+
+#[test]
+fn a_leader_for_which_most_agents_wait_gives_way_and_isolates_none() {
+    let mut hosts = Hosts::three();
+    hosts.agent_waits = vec![(0, Subject::Leader), (1, Subject::Leader)];
+    hosts.run(3_500);
+    assert_eq!(hosts.fixture.harness.transfers, 1);
+
+    hosts.run(25_000);
+    assert_eq!(hosts.fixture.harness.transfers, 2, "the pause grows");
+    assert!((0..3).all(|index| !hosts.is_silent(index)));
+}
+
+#[test]
+fn a_slow_commit_is_not_the_drivers_fault() {
+    let mut hosts = Hosts::three();
+    hosts.fixture.harness.hold();
+    let write = call::StateCas {
+        scope: Some("d".into()),
+        key: Some("k".into()),
+        expected_version: Some(0),
+        generation: Some(1),
+        value: Some("v".into()),
+    };
+    hosts.fixture.harness.operator(OperatorCall::StateCas(write), Some(&hosts.launched.token));
+
+    hosts.driver_waits = vec![Subject::Leader];
+    hosts.run(8_000);
+    assert!(hosts.verdicts().is_empty());
+}
+
+#[test]
+fn only_a_wait_causes_probes_and_their_number_does_not_grow_with_the_cluster() {
+    let ips: Vec<String> = (1..=12).map(|number| format!("10.0.1.{number}")).collect();
+    let mut hosts = Hosts::new(&ips.iter().map(String::as_str).collect::<Vec<_>>(), "cpus:4;mem:1024");
+    assert_eq!(hosts.probes, 0);
+
+    hosts.agent_waits = vec![(5, Subject::OwnDisk)];
+    hosts.run(5_000);
+    assert!((1..=15).contains(&hosts.probes), "{}", hosts.probes);
+
+    hosts.agent_waits.clear();
+    hosts.run(9_000);
+    hosts.probes = 0;
+    hosts.run(2_000);
+    assert_eq!(hosts.probes, 0);
+}
+
+#[test]
+fn a_crawling_disk_is_reported_unless_most_are() {
+    for (slow_agents, expected) in [(1, 1), (2, 0)] {
+        let mut hosts = Hosts::three();
+        for _ in 0..8 {
+            hosts.fixture.harness.advance(500);
+            for agent in &hosts.agents[..slow_agents] {
+                let observation = Observation { slow_sync_ms: Some(400), ..Default::default() };
+                hosts
+                    .fixture
+                    .harness
+                    .input(Input::Observed { observer: Observer::Agent(agent.id.clone()), observation });
+            }
+        }
+        assert_eq!((hosts.verdicts().len(), hosts.generation()), (expected, 1));
+    }
+}
