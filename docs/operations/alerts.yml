@@ -22,7 +22,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The leader changed more than 3 times in 10 minutes"
-          runbook: docs/operations/troubleshooting.md#a-master-exits-or-logs-warnings
+          runbook: docs/operations/troubleshooting.md#the-leader-changes-often
       - alert: TepuiCommitsStalled
         expr: tepui_master_commit_stall_seconds > 1
         for: 1m
@@ -200,3 +200,58 @@ groups:
         annotations:
           summary: "Over 1% of the records of stream {{ $labels.stream }} are late or bad"
           runbook: docs/operations/troubleshooting.md#a-streams-result-is-incomplete
+      - alert: TepuiStatusUnknown
+        expr: max without (instance) (tepui_master_problems{kind="status_unknown"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The leader does not know the state of the cluster"
+          runbook: docs/operations/troubleshooting.md#the-status-is-unknown
+      - alert: TepuiHostImpaired
+        expr: >-
+          max without (instance) (
+            tepui_master_host_problems{kind=~"master_impaired|master_disk|agent_impaired|agent_disk"}
+          ) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Host {{ $labels.host }} is impaired: {{ $labels.cause }}"
+          runbook: docs/operations/troubleshooting.md#a-host-is-impaired
+      - alert: TepuiHostSuspect
+        expr: max without (instance) (tepui_master_host_problems{kind=~"clock_skew|agent_slow|driver_blocked"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Check host {{ $labels.host }}: {{ $labels.cause }}"
+          runbook: docs/operations/troubleshooting.md#a-host-is-impaired
+      - alert: TepuiTimersTooShort
+        expr: max without (instance) (tepui_master_problems{kind=~"master_distant|frequent_elections"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The masters' timers are too short; see --raft-profile"
+          runbook: docs/operations/troubleshooting.md#the-leader-changes-often
+      - alert: TepuiLogsForked
+        expr: max without (instance) (tepui_master_problems{kind="master_diverged"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A master holds writes that the others have lost"
+          runbook: docs/operations/troubleshooting.md#the-masters-logs-have-forked
+      - alert: TepuiJobFailed
+        expr: max without (instance) (tepui_master_problems{kind=~"job_failed|job_overdue"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A run of a batch job has failed or is overdue"
+          runbook: docs/operations/troubleshooting.md#a-batch-run-has-failed-or-is-overdue
+      - alert: TepuiOtherProblem
+        expr: >-
+          max without (instance) (
+            tepui_master_problems{kind=~"artifact_copies|checkpoint_copies|backup_local|agent_duplicate"}
+            or tepui_master_problems{kind=~"volume_unclaimed|volume_taken|volume_space_short|volume_over_size"}
+            or tepui_master_problems{kind=~"disk_writer_killed|stream_warning|agent_outdated"}
+            or tepui_master_problems{kind=~"route_refused|dns_name_refused|dns_unavailable"}
+            or tepui_master_problems{kind=~"guarantee_unmet|offers_idle|claim_held|framework_at_quota"}
+          ) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "`tepui status` lists {{ $labels.kind }}"
+          runbook: docs/operations/troubleshooting.md#alerts

@@ -15,7 +15,7 @@ const STATES_BY_TONE = {
   ],
   bad: [
     "critical", "unhealthy", "failed", "lost", "error", "unreachable", "dropped", "gone", "down", "stalled",
-    "disk fault",
+    "disk fault", "impaired",
   ],
 };
 

@@ -15,15 +15,17 @@ const DISMISS = {
 };
 
 /** @param {Problem} problem */
-function problemItem({ kind, severity, object, related, since_ms, what, why, remedy, command, anchor, dismissible }) {
+function problemItem(problem) {
+  const { kind, severity, object, related, since_ms, what, why, remedy, command, anchor, host, cause } = problem;
   return h("li.problem", { key: `${kind} ${object.parent} ${object.id}` },
     badge(severity),
     h("h3", {}, objectLink(object, format.capitalize(what))),
     since_ms != null && h("time.muted", { title: format.date(since_ms) }, `for ${format.age(now() - since_ms)}`),
     h("div", {},
-      h("p.row", {}, format.capitalize(why), related.map((other) => objectLink(other))),
+      h("p.row", {}, format.capitalize(why), related.map((other) => objectLink(other)),
+        host && h("code", {}, cause === "unknown" ? host : `${host} (${cause})`)),
       h("p.row.muted", {}, format.capitalize(remedy), command && h("code.command", {}, command),
-        dismissible && actionButtons(object, ["dismiss"],
+        problem.dismissible && actionButtons(object, ["dismiss"],
           { dismiss: { ...DISMISS, title: `Dismiss the failure of ${object.kind} ${object.name}?` } }),
         anchor && h("small.end", {}, `troubleshooting.md#${anchor}`))));
 }

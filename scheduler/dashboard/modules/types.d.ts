@@ -30,6 +30,11 @@ export interface Problem {
   command?: string;
   /** Anchor in docs/operations/troubleshooting.md. */
   anchor?: string;
+  /** The host at fault, and what is wrong with it. */
+  host?: string;
+  cause?: "disk" | "link" | "port" | "name" | "clock" | "unknown";
+  /** Of a stalled stream. */
+  waiting_for?: string;
   /** Of a past failure: whether the user may dismiss it. */
   dismissible?: boolean;
 }
@@ -47,7 +52,9 @@ export interface Cluster {
 
 export interface Master {
   node_id: number; api: string; voter: boolean;
-  state: "leader" | "standby" | "learner" | "lagging" | "down" | "unknown";
+  state: "leader" | "standby" | "learner" | "lagging" | "impaired" | "down" | "unknown";
+  /** It is `down`, but may still be running. */
+  unreachable?: boolean;
   matched_index?: number; lag?: number; heard_ms_ago?: number;
 }
 

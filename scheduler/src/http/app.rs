@@ -1,6 +1,7 @@
 //! Shared state of the HTTP handlers. It holds handles to the master's components, never the components themselves.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tepui_http::HttpError;
 use tokio::sync::{Semaphore, watch};
@@ -29,6 +30,9 @@ use crate::runtime::role::Role;
 use crate::secret::Secret;
 use crate::security::Security;
 use crate::stats::{Metrics, Stats};
+
+/// A master that may have been behind the majority for longer is cut off, or is still catching up.
+const MAX_STALENESS: Duration = Duration::from_secs(5);
 
 /// State shared by all handlers.
 pub(crate) struct App {
@@ -94,6 +98,13 @@ impl App {
             Some(reason) => Err(unconfirmed_read(reason)),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether this master is in contact with a majority, itself or through the leader. Its role alone does not
+    /// show that, because a blocked leader cannot step down.
+    pub(crate) fn has_majority(&self) -> bool {
+        let has_leader = *self.role.borrow() != Role::Following { leader: None };
+        has_leader && self.replica.age().is_some_and(|age| age <= MAX_STALENESS)
     }
 
     /// Returns the latest view of this replica's registry.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 
@@ -31,12 +32,18 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     let written = encode_registry(&mut text, &app.metrics.registry).and_then(|()| {
         if let Some(viewer) = &view.viewer {
             let report = Report::new(app, viewer);
-            report.write_metric(&mut text);
+            report.write_problem_metrics(&mut text);
+            report.write_job_metrics(&mut text);
             report.write_limit_metrics(&mut text);
         }
         lock(&app.stats.backups).write_metric(&mut text, unix_time_ms());
+        write_dropped_lines(&mut text);
         text.push_str(&sharing::render(view, unix_time_ms()));
-        text.push_str(&streams::render(&view.visible_registry(), to_gauge(unix_time_ms())));
+        text.push_str(&streams::render(
+            &view.visible_registry(),
+            view.local.as_deref(),
+            to_gauge(unix_time_ms()),
+        ));
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
         encode_eof(&mut text)
     });
@@ -50,10 +57,16 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     }
 }
 
+fn write_dropped_lines(text: &mut String) {
+    let name = "tepui_master_dropped_log_lines";
+    write_header(text, name, MetricType::Counter, Some("lines that the log was too slow for."));
+    write_sample(text, &format!("{name}_total"), &[], tepui_std_ext::log_queue::count_dropped() as f64);
+}
+
 fn sample(app: &App, view: &ReadView) {
     let metrics = &app.metrics;
     let counts = counts::count(&view.registry);
-    metrics.leader.set(i64::from(app.role.borrow().is_leader()));
+    metrics.leader.set(i64::from(app.has_majority() && app.role.borrow().is_leader()));
     metrics.storage.sample(&app.replica.storage());
     metrics.epoch.set(to_gauge(view.registry.epoch));
     metrics.applied_index.set(to_gauge(view.applied_index));

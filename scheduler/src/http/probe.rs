@@ -1,7 +1,5 @@
 //! Health checks for load balancers, `GET /tepui/v1/health/leader` and `/ready`. The status code is the result.
 
-use std::time::Duration;
-
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::{Method, StatusCode};
@@ -12,9 +10,6 @@ use crate::http::App;
 use crate::http::access::endpoints;
 use crate::http::response::error;
 use crate::runtime::role::Role;
-
-/// A standby that has been behind the leader for longer is cut off, or is still catching up.
-const MAX_STALENESS: Duration = Duration::from_secs(5);
 
 /// What a health check asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,14 +39,14 @@ pub(crate) fn handle(app: &App, probe: Probe, request: &Request) -> Result<Respo
 
     let role = app.role.borrow().clone();
     let own_address = Some(app.info.api_address.as_str());
-    let is_current = || app.replica.age().is_some_and(|age| age <= MAX_STALENESS);
     let (name, leader, has_leader) = match &role {
         Role::Serving { .. } => ("leader", own_address, true),
-        Role::Following { leader } => ("standby", leader.as_deref(), leader.is_some() && is_current()),
+        Role::Following { leader } => ("standby", leader.as_deref(), leader.is_some()),
         Role::Recovering => ("recovering", own_address, false),
         Role::Draining => ("draining", own_address, false),
     };
     let ready = has_leader
+        && app.has_majority()
         && !app.stop.is_cancelled()
         && app.ensure_healthy().is_ok()
         && app.security.is_ready(&app.applied_state.latest().registry);

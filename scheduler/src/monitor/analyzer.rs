@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,12 @@ use tokio::task::{JoinError, spawn_blocking};
 use super::detect::clones::CloneWatcher;
 use super::detect::offers::OfferWatcher;
 use super::detect::tasks::TaskWatcher;
-use super::detect::{self, Inputs};
+use super::detect::{self, Inputs, timing};
 use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{backups, events, master_setup, masters};
+use super::{backups, events, master_setup, masters, members};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
 
@@ -32,11 +32,16 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A replica that may be further behind than this does not sample the capacity.
 const MAX_STALENESS_MS: u64 = 10_000;
+const MAX_IMMINENT_DELAY_MS: u64 = 5_000;
 
 /// Runs the monitor until the master stops.
 pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
+    let path = work_dir.join(FILE_NAME);
+    *lock(&app.stats.monitor.history) = History::load(&path);
+
     tokio::select! {
-        result = analyze_periodically(&app, work_dir.join(FILE_NAME)) => {
+        () = save_periodically(&app, path) => {}
+        result = analyze_periodically(&app) => {
             if let Err(error) = result {
                 tracing::error!(%error, "the monitor has failed; its problems are stale until this master restarts");
             }
@@ -49,29 +54,53 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
     }
 }
 
-async fn analyze_periodically(app: &Arc<App>, path: PathBuf) -> Result<(), JoinError> {
-    let mut analyzer = Box::new(Analyzer::new(app.clone(), path));
-    while !analyzer.is_stopping {
-        analyzer.is_stopping =
-            app.stop.run_until_cancelled(tokio::time::sleep(analyzer.pause)).await.is_none();
+async fn analyze_periodically(app: &Arc<App>) -> Result<(), JoinError> {
+    let mut analyzer = Box::new(Analyzer::new(app.clone()));
+    loop {
         let status = app.replica.status();
         let disk_problems = masters::check_disks(app, &status).await;
 
         let analysis = spawn_blocking(move || {
-            if !analyzer.is_stopping {
-                analyzer.analyze(status, disk_problems);
-            }
-            analyzer.save();
+            analyzer.analyze(status, disk_problems);
             analyzer
         });
         analyzer = analysis.await?;
+        tokio::time::sleep(analyzer.pause).await;
     }
-    Ok(())
+}
+
+/// Saves the timeline until the master stops. It is apart from the analysis, which must not wait for the disk.
+async fn save_periodically(app: &Arc<App>, path: PathBuf) {
+    let mut has_failed = false;
+    let mut is_stopping = false;
+    while !is_stopping {
+        is_stopping = app.stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_none();
+
+        let app = app.clone();
+        let path = path.clone();
+        has_failed = !spawn_blocking(move || save(&app, &path, has_failed)).await.unwrap_or(false);
+    }
+}
+
+/// Returns whether the file is up to date.
+fn save(app: &App, path: &Path, is_retry: bool) -> bool {
+    let mut history = lock(&app.stats.monitor.history);
+    if !take(&mut history.is_dirty) && !is_retry {
+        return true;
+    }
+
+    let bytes = serde_json::to_vec(&*history).unwrap_or_default();
+    drop(history);
+
+    let Err(error) = history::replace_file(path, &bytes) else { return true };
+    if !is_retry {
+        tracing::warn!(path = %path.display(), %error, "failed to save the timeline; will retry");
+    }
+    false
 }
 
 struct Analyzer {
     app: Arc<App>,
-    path: PathBuf,
     /// The inputs of the previous analysis.
     view: ReadView,
     status: Status,
@@ -82,14 +111,10 @@ struct Analyzer {
     limits: LimitWatcher,
     tracker: ProblemTracker,
     pause: Duration,
-    next_save: Instant,
-    has_save_failed: bool,
-    is_stopping: bool,
 }
 
 impl Analyzer {
-    fn new(app: Arc<App>, path: PathBuf) -> Self {
-        *lock(&app.stats.monitor.history) = History::load(&path);
+    fn new(app: Arc<App>) -> Self {
         Self {
             view: app.read_view(),
             status: app.replica.status(),
@@ -100,15 +125,11 @@ impl Analyzer {
             limits: LimitWatcher::default(),
             tracker: ProblemTracker::default(),
             pause: Duration::ZERO,
-            next_save: Instant::now(),
-            has_save_failed: false,
-            is_stopping: false,
             app,
-            path,
         }
     }
 
-    fn analyze(&mut self, status: Status, mut found: Vec<Problem>) {
+    fn analyze(&mut self, status: Status, disk_problems: Vec<Problem>) {
         let app = &*self.app;
         let started = Instant::now();
         let now_ms = unix_time_ms();
@@ -123,14 +144,25 @@ impl Analyzer {
         events::compare_jobs(registry, &self.jobs, &jobs, &mut events);
 
         let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
+        let health = app.replica.health();
+        let rows = members::list(&status, &health, masters::find_leader(app, &status));
+        let clocks = &app.stats.clocks;
+
+        // Of two problems with the same kind and key, the first counts.
+        let mut found = members::check(&rows, now_ms);
+        found.extend(members::check_other_disks(&rows, &disk_problems));
+        found.extend(disk_problems);
+        found.extend(timing::check_timers(&status, &health));
+        found.extend(timing::check_clocks(
+            registry,
+            &status,
+            &clocks.wrong_masters(),
+            &clocks.wrong_agents(),
+        ));
         found.extend(masters::check_leader(app, &status));
         found.extend(masters::check_forks(app));
         found.extend(master_setup::check(app.info.node_id, &lock(&monitor.setups)));
         found.extend(masters::check_copies(app.checkpoints.list_missing()));
-        found.extend(masters::check_members(
-            &masters::list(&status, masters::find_leader(app, &status)),
-            now_ms,
-        ));
         found.extend(backups::check(&lock(&app.stats.backups), started));
         found.extend(detect::find_problems(inputs));
         found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
@@ -171,32 +203,14 @@ impl Analyzer {
         }
         drop(history);
 
+        self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        let led_epoch = view.local.is_some().then_some(registry.epoch);
+        let is_complete = jobs::is_complete(registry, &jobs) && !self.tracker.has_imminent();
+        lock(&monitor.freshness).record(led_epoch, is_complete, Instant::now(), self.pause);
+
         self.view = view;
         self.status = status;
         self.jobs = jobs;
-        self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
-    }
-
-    fn save(&mut self) {
-        let mut history = lock(&self.app.stats.monitor.history);
-        let is_due = self.is_stopping || Instant::now() >= self.next_save;
-        let has_unsaved_changes = history.is_dirty || self.has_save_failed;
-        if !is_due || !has_unsaved_changes {
-            return;
-        }
-
-        history.is_dirty = false;
-        let bytes = serde_json::to_vec(&*history).unwrap_or_default();
-        drop(history);
-
-        let error = history::replace_file(&self.path, &bytes).err();
-        if !self.has_save_failed
-            && let Some(error) = &error
-        {
-            tracing::warn!(path = %self.path.display(), %error, "failed to save the timeline; will retry");
-        }
-        self.has_save_failed = error.is_some();
-        self.next_save = Instant::now() + SAVE_INTERVAL;
     }
 }
 
@@ -257,6 +271,13 @@ impl ProblemTracker {
             }
         }
         events
+    }
+
+    /// Returns whether a problem is about to open. After an election, the previous leader may have listed it.
+    fn has_imminent(&self) -> bool {
+        self.tracked
+            .values()
+            .any(|known| !known.is_open && known.problem.kind.delay_ms <= MAX_IMMINENT_DELAY_MS)
     }
 
     pub(super) fn list_open(&self) -> Vec<Problem> {

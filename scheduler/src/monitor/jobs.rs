@@ -58,6 +58,14 @@ pub(super) fn with_drivers<'a>(
     lists.iter().filter_map(|(name, list)| Some((&**registry.driver(name)?, list)))
 }
 
+/// Returns whether every running job driver has listed its jobs.
+pub(super) fn is_complete(registry: &Registry, lists: &JobLists) -> bool {
+    let running = registry.drivers.values().filter(|driver| driver.state() == DriverState::DriverRunning);
+    running
+        .filter(|driver| job_driver::is_reserved(driver.name()))
+        .all(|driver| lists.get(driver.name()).is_some_and(|list| list.error.is_none()))
+}
+
 pub(super) fn role_of(driver: &DriverRecord) -> &str {
     driver.spec.as_ref().map_or("*", |spec| spec.role())
 }

@@ -1,4 +1,4 @@
-//! Health of the masters: who responds, who lags, whose disk is at fault, and how long a failover took.
+//! Health of the masters: whether one leads, whose disk is at fault, and how long a failover took.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
+use tepui_proto::observation::Cause as FaultCause;
 use tepui_raft_store::{DiskLevel, Status};
 use tepui_std_ext::clock::unix_time_ms;
-use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 
+use super::fault::HostFault;
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
 use crate::http::App;
@@ -19,25 +20,12 @@ use crate::runtime::role::Role;
 /// The peer query for a master's [`DiskReport`]. Older masters send an empty response.
 pub(crate) const DISK_QUERY: &[u8] = b"disk";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// A member lags if it lacks this many committed entries.
-const MAX_LAG_ENTRIES: u64 = 500;
 /// Interval between samples during a failover, whose duration is overstated by up to this plus two heartbeats.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 /// The same while there is a leader. A failover begins with a change of this master's role.
 const STEADY_CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 /// A master that learns of an election later than this cannot tell how long the others had no leader.
 const MAX_ELECTION_AGE_MS: u64 = 5_000;
-
-#[derive(Serialize)]
-pub(super) struct MasterRow {
-    node_id: u64,
-    api: String,
-    voter: bool,
-    state: &'static str,
-    matched_index: Option<u64>,
-    lag: Option<u64>,
-    heard_ms_ago: Option<u64>,
-}
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct DiskReport {
@@ -70,42 +58,10 @@ pub(super) struct Election {
 /// Returns the leader, unless this master has lost contact with it.
 pub(super) fn find_leader(app: &App, status: &Status) -> Option<u64> {
     let has_lost_contact = *app.role.borrow() == Role::Following { leader: None };
-    if has_lost_contact { None } else { status.leader }
-}
+    // A blocked leader cannot step down.
+    let leads_alone = status.leader == Some(status.node_id) && !app.has_majority();
 
-/// Lists the members. Only the leader knows how the others are doing.
-pub(super) fn list(status: &Status, leader: Option<u64>) -> Vec<MasterRow> {
-    let rows = status.members.iter().map(|(&node_id, (peer, voter))| {
-        let matched_index = status.replication.get(&node_id).copied().flatten();
-        let lag = status.replication.get(&node_id).and(status.committed_index);
-        let lag = lag.map(|committed| committed.saturating_sub(matched_index.unwrap_or(0)));
-
-        let state = if leader == Some(node_id) {
-            "leader"
-        } else if status.silent.contains(&node_id) {
-            "down"
-        } else if node_id != status.node_id && leader != Some(status.node_id) {
-            "unknown"
-        } else if lag > Some(MAX_LAG_ENTRIES) {
-            "lagging"
-        } else if *voter {
-            "standby"
-        } else {
-            "learner"
-        };
-
-        let heard_ms_ago = status.heard.get(&node_id).map(|age| age.as_millis() as u64);
-        MasterRow {
-            node_id,
-            api: peer.api_addr.clone(),
-            voter: *voter,
-            state,
-            matched_index,
-            lag,
-            heard_ms_ago,
-        }
-    });
-    rows.collect()
+    if has_lost_contact || leads_alone { None } else { status.leader }
 }
 
 pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
@@ -123,7 +79,8 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
             status.node_id
         ),
     };
-    let remedy = "Start the stopped masters, and check the network between their peer ports.";
+    let remedy =
+        "Fix the problems of the masters, so that a majority runs and reaches each other's peer ports.";
     let cause = Cause::new(&why, remedy, "tepui raft status");
 
     let problem = Problem::new(problem::NO_LEADER, Subject::cluster(), "", cause);
@@ -131,53 +88,13 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
     Some(Problem { what: "The cluster has no leader".to_owned(), ..problem }.since(since_ms))
 }
 
-pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
-    let voters = rows.iter().filter(|row| row.voter).count();
-    let up = rows.iter().filter(|row| row.voter && row.state != "down").count();
-
-    let problems = rows.iter().filter_map(|row| {
-        let (kind, why, remedy) = match row.state {
-            "down" => {
-                let silence =
-                    row.heard_ms_ago.map(|ms| format!("for {}", DurationStyle::Approximate.format_ms(ms)));
-                let silence = silence.as_deref().unwrap_or("since the last election");
-                let risk = if up == voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
-                let why = format!(
-                    "it has not responded to the leader {silence}. {up} of {voters} masters are up{risk}"
-                );
-                (
-                    problem::MASTER_DOWN,
-                    why,
-                    "Read its log and start it again. If its disk is lost, run `tepui raft rejoin` there.",
-                )
-            }
-            "lagging" => {
-                let why = format!("it responds, but lacks {} committed log entries", row.lag?);
-                (
-                    problem::MASTER_LAGGING,
-                    why,
-                    "Unless it is catching up after a start, check its disk and network.",
-                )
-            }
-            _ => return None,
-        };
-
-        let predicate = format!("({}) is {}", row.api, row.state);
-        let cause = Cause::new(&why, remedy, "tepui raft status");
-        let silence_ms = if row.state == "down" { row.heard_ms_ago } else { None };
-        let since_ms = silence_ms.map(|ms| now_ms.saturating_sub(ms));
-        Some(Problem { since_ms, ..Problem::new(kind, Subject::master(row.node_id), &predicate, cause) })
-    });
-    problems.collect()
-}
-
 /// Reports the masters that have committed other entries than this one.
 pub(super) fn check_forks(app: &App) -> Vec<Problem> {
     let diverged = app.replica.store().map(|store| store.diverged_members()).unwrap_or_default();
     let problems = diverged.into_iter().map(|node_id| {
         let why = "a master was started from an older copy of its disk, and formed a majority without these writes";
-        let remedy = "Give them up with `tepui raft rejoin` on its host. To keep them, or without a leader, run \
-            `tepui raft recover`.";
+        let remedy = "Copy the work directories of all masters first. Then `tepui raft recover` on its host keeps \
+            its writes, and `tepui raft rejoin` keeps those of the others instead.";
         let cause = Cause::new(why, remedy, "tepui raft status");
         let predicate = "holds acknowledged writes that the cluster has lost";
         Problem::new(problem::MASTER_DIVERGED, Subject::master(node_id), predicate, cause)
@@ -211,18 +128,21 @@ pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
 
     let is_unfit =
         |id: &u64| *id != status.node_id && storage.unfit_members.contains(id) && !status.silent.contains(id);
-    let queries = status.members.iter().filter(|(id, _)| is_unfit(id)).map(|(id, (peer, _))| {
-        let response =
-            app.replica.query_peer(*id, peer.clone(), Bytes::from_static(DISK_QUERY), QUERY_TIMEOUT);
-        async move { describe_disk(*id, serde_json::from_slice(&response.await.unwrap_or_default()).ok()) }
-    });
+    let queries =
+        status.members.iter().filter(|(id, _)| is_unfit(id)).map(|(id, (peer, _))| {
+            let response =
+                app.replica.query_peer(*id, peer.clone(), Bytes::from_static(DISK_QUERY), QUERY_TIMEOUT);
+            async move {
+                describe_disk(status, *id, serde_json::from_slice(&response.await.unwrap_or_default()).ok())
+            }
+        });
 
     let mut problems = join_all(queries.collect::<Vec<_>>()).await;
-    problems.push(describe_disk(status.node_id, Some(own)));
+    problems.push(describe_disk(status, status.node_id, Some(own)));
     problems.into_iter().flatten().collect()
 }
 
-fn describe_disk(node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
+fn describe_disk(status: &Status, node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
     let free_space = "Free space on the disk of its --work-dir. Never delete files in raft/.";
     let (kind, state, why, remedy) = match report {
         Some(DiskReport { is_full: true, free_mib, .. }) => {
@@ -250,7 +170,12 @@ fn describe_disk(node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
     };
 
     let cause = Cause::new(&why, remedy, "tepui raft status");
-    Some(Problem::new(kind, Subject::master(node_id), &format!("has a {state} disk"), cause))
+    let member = status.members.get(&node_id);
+    let fault = member.map(|(peer, _)| HostFault::at_address(&peer.api_addr, Some(FaultCause::Disk)));
+    Some(Problem {
+        fault,
+        ..Problem::new(kind, Subject::master(node_id), &format!("has a {state} disk"), cause)
+    })
 }
 
 /// Times elections.

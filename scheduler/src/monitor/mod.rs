@@ -5,18 +5,23 @@
 //!                                        ├─▶ analyzer ───┤             ├─▶ report, filtered for each viewer
 //!   job drivers, other masters' disks ───┘               └─▶ history ──┘
 //! ```
-//! Every master runs one, off the event loop and on immutable copies of the state. Nothing here is replicated, and no
-//! decision depends on it.
+//! Every master runs one, off the event loop and on immutable copies of the state. Only dismissals are replicated, and
+//! no decision depends on it.
 
 mod analyzer;
 mod backups;
 mod detect;
 mod events;
+mod fault;
+#[cfg(test)]
+mod fault_tests;
+mod freshness;
 mod history;
 mod jobs;
 mod limits;
 mod master_setup;
 mod masters;
+mod members;
 mod object;
 mod problem;
 mod queue;
@@ -32,6 +37,7 @@ use arc_swap::ArcSwap;
 
 pub(crate) use analyzer::run;
 pub(crate) use detect::tasks::task_health;
+pub(crate) use freshness::wait_until_settled;
 pub(crate) use history::EventQuery;
 pub(crate) use limits::CERTIFICATE_QUERY;
 pub(crate) use master_setup::SETUP_QUERY;
@@ -39,13 +45,14 @@ pub(crate) use masters::DISK_QUERY;
 pub(crate) use object::ObjectFilter;
 pub(crate) use queue::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
 pub(crate) use report::Report;
-pub(crate) use streams::is_stream;
+pub(crate) use streams::{is_stalled, is_stream};
 
 /// What the monitor's background tasks share with each other and with request handlers.
 #[derive(Default)]
 pub(crate) struct Monitor {
-    /// The most severe first.
+    /// The most severe first, and then the dismissed ones.
     problems: ArcSwap<Vec<problem::Problem>>,
+    freshness: Mutex<freshness::Freshness>,
     history: Mutex<history::History>,
     jobs: Mutex<jobs::JobLists>,
     limits: ArcSwap<limits::LimitReport>,

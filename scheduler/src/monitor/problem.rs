@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 use tepui_scheduler_core::Registry;
 
+use super::fault::HostFault;
 use super::object::{Subject, abridge, capitalize, quote};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -35,10 +36,13 @@ macro_rules! kinds {
 
 kinds! {
     NO_LEADER: "no_leader", Critical, 2_000, "there-is-no-leader";
+    STATUS_UNKNOWN: "status_unknown", Critical, 0, "the-status-is-unknown";
     MASTER_DIVERGED: "master_diverged", Critical, 0, "the-masters-logs-have-forked";
     MASTER_DOWN: "master_down", Critical, 1_000, "a-master-is-down-or-lagging";
+    MASTER_IMPAIRED: "master_impaired", Critical, 2_000, "a-host-is-impaired";
     MASTER_DISK_FULL: "master_disk_full", Critical, 0, "a-masters-disk-is-full-or-slow";
     AGENT_DISK: "agent_disk", Critical, 0, "an-agents-disk-is-full-or-failing";
+    AGENT_IMPAIRED: "agent_impaired", Critical, 0, "a-host-is-impaired";
     AGENT_UNREACHABLE: "agent_unreachable", Critical, 0, "an-agent-is-lost";
     VOLUME_MISSING: "volume_missing", Critical, 1_000, "a-volume-is-missing-or-unclaimed";
     STREAM_FAILED: "stream_failed", Critical, 0, "a-stream-is-stalled-or-has-failed";
@@ -46,6 +50,11 @@ kinds! {
     DRIVER_CRASH_LOOP: "driver_crash_loop", Critical, 0, "a-task-or-driver-fails";
     MASTER_LAGGING: "master_lagging", Warning, 5_000, "a-master-is-down-or-lagging";
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
+    MASTER_DISTANT: "master_distant", Warning, 3_000, "the-leader-changes-often";
+    FREQUENT_ELECTIONS: "frequent_elections", Warning, 0, "the-leader-changes-often";
+    CLOCK_SKEW: "clock_skew", Warning, 0, "a-host-is-impaired";
+    AGENT_SLOW: "agent_slow", Warning, 0, "a-host-is-impaired";
+    DRIVER_BLOCKED: "driver_blocked", Warning, 0, "a-host-is-impaired";
     MASTER_FLAGS: "master_flags", Warning, 60_000, "a-master-has-unsafe-flags";
     MASTER_BOOTSTRAP: "master_bootstrap", Warning, 3_600_000, "a-master-has-unsafe-flags";
     ARTIFACT_COPIES: "artifact_copies", Warning, 30_000, "a-master-lacks-uploaded-files";
@@ -102,6 +111,7 @@ pub(super) struct Problem {
     pub(super) volume: Option<String>,
     /// The ID under which its driver's record notes a dismissal. A condition that lasts has none.
     pub(super) failure_id: Option<String>,
+    pub(super) fault: Option<HostFault>,
 }
 
 /// Why a problem exists, and what to do about it.
@@ -155,15 +165,24 @@ impl Problem {
             cause,
             volume: None,
             failure_id: None,
+            fault: None,
         }
+    }
+
+    pub(super) fn caused_by(self, fault: HostFault) -> Self {
+        Self { fault: Some(fault), ..self }
     }
 
     /// Makes a problem of a driver or a job dismissible. `occurrence` tells it from the next one of its kind.
     pub(super) fn until_dismissed(mut self, occurrence: &str) -> Self {
         let name = &self.subject.object.id;
         self.failure_id = Some(format!("{}/{name}/{occurrence}", self.kind.name));
-        self.cause.remedy =
-            format!("{} To accept it, run `tepui dismiss {}`.", self.cause.remedy, quote(name)).into();
+
+        // Other teams may have a job of this name.
+        let mut command = format!("tepui dismiss {}", quote(name));
+        command
+            .extend(self.subject.object.parent.as_ref().map(|driver| format!(" --driver {}", quote(driver))));
+        self.cause.remedy = format!("{} To accept it, run `{command}`.", self.cause.remedy).into();
         self
     }
 

@@ -1,13 +1,15 @@
-//! What one viewer gets of the monitor's results: JSON for the dashboard and the CLI, and a metric.
+//! What one viewer gets of the monitor's results: JSON for the dashboard and the CLI, and metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_proto::v1::TaskState;
-use tepui_scheduler_core::Registry;
+use tepui_raft_store::Status;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::registry::{DismissFailures, DriverRecord};
+use tepui_scheduler_core::{LocalView, Registry};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tepui_std_ext::text::format_count;
@@ -15,9 +17,9 @@ use tepui_std_ext::text::format_count;
 use super::detect::secrets;
 use super::history::{EventQuery, MAX_RELATED_OBJECTS};
 use super::jobs::{role_of, with_drivers};
-use super::object::{ObjectFilter, Subject, abridge};
+use super::object::{ObjectFilter, Subject, abridge, shorten};
 use super::problem::{self, Cause, KINDS, Problem};
-use super::{is_stream, masters, streams};
+use super::{freshness, is_stream, masters, members, streams};
 use crate::http::App;
 use crate::view::counts;
 use crate::view::viewer::Viewer;
@@ -31,13 +33,18 @@ pub(crate) struct Report<'a> {
     app: &'a App,
     viewer: &'a Viewer,
     registry: Registry,
+    local: Option<Arc<LocalView>>,
+    staleness: Option<Problem>,
     problems: Arc<Vec<Problem>>,
 }
 
 impl<'a> Report<'a> {
     pub(crate) fn new(app: &'a App, viewer: &'a Viewer) -> Self {
         let registry = app.applied_state.latest().registry.clone();
-        Self { app, viewer, registry, problems: app.stats.monitor.problems() }
+        let local = app.applied_state.local().map(|local| local.view);
+        // It is checked first, so that the problems are at least as new as it says.
+        let staleness = freshness::check(app);
+        Self { app, viewer, registry, local, staleness, problems: app.stats.monitor.problems() }
     }
 
     /// Returns the masters and the problems.
@@ -47,14 +54,14 @@ impl<'a> Report<'a> {
         let status = self.app.replica.status();
 
         let leader = masters::find_leader(app, &status);
-        let no_leader = masters::check_leader(app, &status);
-        let (problems, omitted) = self.list_problems(no_leader.as_ref(), filter);
+        let rows = members::list(&status, &app.replica.health(), leader);
+        let (problems, omitted) = self.list_problems(self.find_doubt(&status).as_ref(), filter);
 
         json!({
             "now_ms": unix_time_ms(), "name": app.info.cluster, "cluster_id": *registry.cluster_id,
             "version": env!("CARGO_PKG_VERSION"), "node_id": app.info.node_id, "leader": leader,
             "epoch": registry.epoch, "elected_ms": registry.leader.as_ref().map(|leader| leader.elected_wall_ms),
-            "masters": masters::list(&status, leader), "problems": problems, "problems_omitted": omitted,
+            "masters": rows, "problems": problems, "problems_omitted": omitted,
         })
     }
 
@@ -95,13 +102,21 @@ impl<'a> Report<'a> {
 
     pub(crate) fn streams(&self) -> Vec<Value> {
         let drivers = self.registry.drivers.values().filter(|driver| self.sees_stream(driver));
-        drivers.map(|driver| streams::render_row(&self.registry, driver, unix_time_ms())).collect()
+        drivers
+            .map(|driver| streams::render_row(&self.registry, self.local.as_deref(), driver, unix_time_ms()))
+            .collect()
     }
 
     pub(crate) fn stream(&self, name: &str) -> Option<Value> {
         let driver = self.registry.driver(name).filter(|driver| self.sees_stream(driver))?;
         let sees_records = self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, name);
-        let mut detail = streams::render_detail(&self.registry, driver, sees_records, unix_time_ms());
+        let mut detail = streams::render_detail(
+            &self.registry,
+            self.local.as_deref(),
+            driver,
+            sees_records,
+            unix_time_ms(),
+        );
         detail["markers"] = streams::list_markers(driver, &lock(&self.app.stats.monitor.history));
         detail["problems"] = self.problems_of("stream", name, None);
         Some(detail)
@@ -182,31 +197,92 @@ impl<'a> Report<'a> {
         self.app.stats.monitor.limits.load().write_metrics(text, &|subject| self.sees(subject));
     }
 
-    /// Appends the number of problems of each kind. Standbys know only some, and leave the metric to the leader.
-    pub(crate) fn write_metric(&self, text: &mut String) {
+    /// Appends the numbers of problems. Standbys know only some, and leave these metrics to the leader.
+    pub(crate) fn write_problem_metrics(&self, text: &mut String) {
+        let is_leader = self.app.role.borrow().is_leader();
+        let doubt = self.find_doubt(&self.app.replica.status());
+        let open = self.iter_problems(doubt.as_ref()).filter(|problem| is_leader && self.lists(problem));
+        let open: Vec<_> = open.collect();
+
         let name = "tepui_master_problems";
         write_header(text, name, MetricType::Gauge, Some("open problems by kind; only on the leader."));
-        if !self.app.role.borrow().is_leader() {
-            return;
+        for kind in if is_leader { KINDS } else { &[] } {
+            let count = open.iter().filter(|problem| problem.kind.name == kind.name).count();
+            write_sample(text, name, &[("kind", kind.name.to_owned())], count as f64);
         }
 
-        for kind in KINDS.iter() {
-            let open =
-                self.problems.iter().filter(|problem| problem.kind.name == kind.name && self.lists(problem));
-            write_sample(text, name, &[("kind", kind.name.to_owned())], open.count() as f64);
+        let mut by_host = BTreeMap::<_, u32>::new();
+        for problem in take_listed(&open) {
+            if let Some(fault) = &problem.fault {
+                *by_host.entry((problem.kind.name, &fault.host, fault.cause_name())).or_default() += 1;
+            }
+        }
+
+        let name = "tepui_master_host_problems";
+        write_header(
+            text,
+            name,
+            MetricType::Gauge,
+            Some("listed problems that name a host; only on the leader."),
+        );
+        for ((kind, host, cause), count) in by_host {
+            let labels = [("kind", kind.to_owned()), ("host", host.clone()), ("cause", cause.to_owned())];
+            write_sample(text, name, &labels, count.into());
         }
     }
 
-    /// Whether there is a leader is decided now rather than by the last analysis, so that a response is consistent.
-    fn list_problems(&self, no_leader: Option<&Problem>, filter: ObjectFilter<'_>) -> (Vec<Value>, usize) {
+    /// Appends the results of the scheduled jobs. Only the leader has any.
+    pub(crate) fn write_job_metrics(&self, text: &mut String) {
+        let lists = lock(&self.app.stats.monitor.jobs).clone();
+        let mut scheduled = Vec::new();
+        for (driver, list) in
+            with_drivers(&self.registry, &lists).filter(|(driver, _)| self.sees_status(driver))
+        {
+            for job in list.jobs.iter().filter(|job| job.next_run_at_ms.is_some()) {
+                let labels = [("name", shorten(&job.name)), ("driver", driver.name().to_owned())];
+                scheduled.extend(job.results.as_ref().map(|results| (labels, results)));
+            }
+        }
+
+        let name = "tepui_job_last_run_failed";
+        write_header(
+            text,
+            name,
+            MetricType::Gauge,
+            Some("1 if a scheduled job's last finished run has failed."),
+        );
+        for (labels, results) in &scheduled {
+            write_sample(text, name, labels, f64::from(results.failed.is_some()));
+        }
+
+        let name = "tepui_job_last_success_timestamp_seconds";
+        write_header(
+            text,
+            name,
+            MetricType::Gauge,
+            Some("end of a scheduled job's last successful run, or 0."),
+        );
+        for (labels, results) in &scheduled {
+            write_sample(text, name, labels, results.succeeded_at_ms.unwrap_or(0) as f64 / 1000.0);
+        }
+    }
+
+    /// Returns why the last analysis proves nothing. That is decided now, because the analyzer itself may be blocked.
+    fn find_doubt(&self, status: &Status) -> Option<Problem> {
+        masters::check_leader(self.app, status).or_else(|| self.staleness.clone())
+    }
+
+    fn iter_problems<'b>(&'b self, doubt: Option<&'b Problem>) -> impl Iterator<Item = &'b Problem> {
         let others = self.problems.iter().filter(|problem| problem.kind.name != problem::NO_LEADER.name);
-        let all = no_leader.into_iter().chain(others);
+        doubt.into_iter().chain(others)
+    }
+
+    fn list_problems(&self, doubt: Option<&Problem>, filter: ObjectFilter<'_>) -> (Vec<Value>, usize) {
+        let all = self.iter_problems(doubt);
         let all: Vec<_> =
             all.filter(|problem| filter.matches(&problem.subject) && self.lists(problem)).collect();
 
-        let kinds = all.chunk_by(|left, right| left.kind.name == right.kind.name);
-        let listed = kinds.flat_map(|problems| problems.iter().take(MAX_LISTED_PROBLEMS));
-        let listed: Vec<_> = listed.map(|problem| self.render_problem(problem)).collect();
+        let listed: Vec<_> = take_listed(&all).map(|problem| self.render_problem(problem)).collect();
         let omitted = all.len() - listed.len();
         (listed, omitted)
     }
@@ -220,6 +296,16 @@ impl<'a> Report<'a> {
             "since_ms": problem.since_ms, "what": problem.what, "why": cause.why, "remedy": cause.remedy,
             "command": cause.command, "anchor": kind.anchor,
         });
+        if let Some(fault) = &problem.fault {
+            value["host"] = fault.host.as_str().into();
+            value["cause"] = fault.cause_name().into();
+        }
+        if kind.name == problem::STREAM_STALLED.name
+            && let Some(driver) = self.registry.driver(&subject.object.id)
+            && let Some(stall) = streams::find_stall(&self.registry, self.local.as_deref(), driver)
+        {
+            value["waiting_for"] = stall.reason.into();
+        }
         if problem.failure_id.is_some() {
             let driver = problem.driver_name();
             value["dismissible"] =
@@ -255,4 +341,10 @@ impl<'a> Report<'a> {
     fn sees_stream(&self, driver: &DriverRecord) -> bool {
         is_stream(&self.registry, driver.name()) && self.sees_status(driver)
     }
+}
+
+/// Returns the first problems of each kind.
+fn take_listed<'a>(problems: &'a [&'a Problem]) -> impl Iterator<Item = &'a Problem> {
+    let kinds = problems.chunk_by(|left, right| left.kind.name == right.kind.name);
+    kinds.flat_map(|problems| problems.iter().copied().take(MAX_LISTED_PROBLEMS))
 }

@@ -10,9 +10,10 @@ use tepui_proto::stream_status::{
     StreamStatus, WAITING_KEY,
 };
 use tepui_proto::tepui::operator::DriverState;
-use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::DriverRecord;
+use tepui_scheduler_core::{LocalView, Registry};
 
+use super::detect::verdicts::list_driver_waits;
 use super::events::LEADER_ELECTED;
 use super::history::History;
 use super::object::{abridge, shorten};
@@ -59,23 +60,47 @@ pub(super) fn read_details(registry: &Registry, name: &str) -> StreamDetails {
     read(registry, name, DETAILS_KEY)
 }
 
-/// What a stream waits for, and when it said so.
+/// What a stream waits for.
 pub(super) struct Stall {
     pub(super) cause: StallCause,
     pub(super) reason: String,
-    pub(super) since_ms: u64,
+    /// When the stream said so. Absent if only the leader has noticed the stall.
+    pub(super) since_ms: Option<u64>,
 }
 
-pub(super) fn find_stall(registry: &Registry, driver: &DriverRecord) -> Option<Stall> {
-    let note: StallNote = read(registry, driver.name(), WAITING_KEY);
-    let reason = abridge(note.current_reason(driver.state(), driver.generation)?);
-    let since_ms = registry.register(driver.name(), WAITING_KEY)?.written_wall_ms;
-    Some(Stall { cause: note.cause(), reason, since_ms })
+/// Returns the stall that a stream reports, or else the one that the leader sees without its help.
+pub(super) fn find_stall(
+    registry: &Registry,
+    local: Option<&LocalView>,
+    driver: &DriverRecord,
+) -> Option<Stall> {
+    let name = driver.name();
+    if driver.state() != DriverState::DriverRunning || !is_stream(registry, name) {
+        return None;
+    }
+
+    let note: StallNote = read(registry, name, WAITING_KEY);
+    if let Some(reason) = note.current_reason(driver.state(), driver.generation) {
+        let since_ms = registry.register(name, WAITING_KEY).map(|record| record.written_wall_ms);
+        return Some(Stall { cause: note.cause(), reason: abridge(reason), since_ms });
+    }
+
+    let wait = list_driver_waits(local).find(|wait| wait.driver == name && wait.is_stall())?;
+    Some(Stall { cause: StallCause::Other, reason: wait.describe(registry), since_ms: None })
 }
 
-pub(super) fn render_row(registry: &Registry, driver: &DriverRecord, now_ms: u64) -> Value {
+pub(crate) fn is_stalled(registry: &Registry, local: Option<&LocalView>, name: &str) -> bool {
+    registry.driver(name).is_some_and(|driver| find_stall(registry, local, driver).is_some())
+}
+
+pub(super) fn render_row(
+    registry: &Registry,
+    local: Option<&LocalView>,
+    driver: &DriverRecord,
+    now_ms: u64,
+) -> Value {
     let status: StreamStatus = read(registry, driver.name(), REGISTER_KEY);
-    let stall = find_stall(registry, driver);
+    let stall = find_stall(registry, local, driver);
     let state =
         if stall.is_some() { "stalled" } else { driver.state().as_str_name().trim_start_matches("DRIVER_") };
     let is_running = driver.state() == DriverState::DriverRunning;
@@ -107,12 +132,13 @@ fn measure_rate(status: &StreamStatus, now_ms: u64) -> Option<f64> {
 /// Samples are input data, and their reasons quote it, so they are included only if the viewer `sees_records`.
 pub(super) fn render_detail(
     registry: &Registry,
+    local: Option<&LocalView>,
     driver: &DriverRecord,
     sees_records: bool,
     now_ms: u64,
 ) -> Value {
     let name = driver.name();
-    let mut detail = render_row(registry, driver, now_ms);
+    let mut detail = render_row(registry, local, driver, now_ms);
     let status: StreamStatus = read(registry, name, REGISTER_KEY);
     let details = read_details(registry, name);
 

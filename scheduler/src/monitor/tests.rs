@@ -7,7 +7,7 @@ use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState};
 use tepui_proto::v1;
-use tepui_raft_store::{Peer, Status};
+use tepui_raft_store::{Fault, Health, Peer, Status};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{AgentCharges, AgentRecord, DriverRecord, QuotaRecord, TaskRecord};
 
@@ -16,7 +16,7 @@ use super::detect::tasks::TaskWatcher;
 use super::detect::{self, Inputs};
 use super::history::{self, Event, EventQuery, History, MAX_BURST_EVENTS, MAX_EVENTS_PER_KIND};
 use super::jobs::JobLists;
-use super::masters;
+use super::members;
 use super::object::{Subject, quote};
 use super::problem::{KINDS, Severity};
 
@@ -262,7 +262,10 @@ fn the_leader_tells_lagging_masters_from_dead_ones() {
         silent: vec![4],
         ..Status::default()
     };
-    let problems = masters::check_members(&masters::list(&status, Some(1)), 0);
+    let mut health = Health::default();
+    health.members.entry(4).or_default().fault = Some(Fault::Stopped);
+
+    let problems = members::check(&members::list(&status, &health, Some(1)), 0);
     let titles: Vec<_> = problems.into_iter().map(|problem| problem.what).collect();
     assert_eq!(titles, ["Master 3 (h:1) is lagging", "Master 4 (h:1) is down"]);
 }

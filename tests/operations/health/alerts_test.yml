@@ -35,17 +35,35 @@ tests:
       - { series: 'tepui_stream_waiting{stream="s",instance="b"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_stream_late_records_total{stream="s",instance="a"}', values: 0x89 }
       - { series: 'tepui_stream_records_total{stream="s",instance="a"}', values: 0+1000x89 }
+      - { series: 'tepui_master_problems{kind="status_unknown",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_host_problems{kind="master_impaired",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_host_problems{kind="clock_skew",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="master_distant",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="master_diverged",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="job_failed",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="claim_held",instance="a"}', values: 0x29 1x29 0x29 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 29m, exp_samples: [] }
       - { expr: ALERTS, eval_time: 89m, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
+          - { labels: '{alertname="TepuiLogsForked"}', value: 1 }
+          - { labels: '{alertname="TepuiTimersTooShort"}', value: 1 }
+          - { labels: '{alertname="TepuiHostSuspect"}', value: 1 }
+          - { labels: '{alertname="TepuiHostImpaired"}', value: 1 }
           - { labels: '{alertname="TepuiMasterDiskFull"}', value: 1 }
           - { labels: '{alertname="TepuiStreamFailed"}', value: 1 }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 59m
         exp_samples:
+          - { labels: '{alertname="TepuiOtherProblem"}', value: 1 }
+          - { labels: '{alertname="TepuiJobFailed"}', value: 1 }
+          - { labels: '{alertname="TepuiLogsForked"}', value: 1 }
+          - { labels: '{alertname="TepuiTimersTooShort"}', value: 1 }
+          - { labels: '{alertname="TepuiHostSuspect"}', value: 1 }
+          - { labels: '{alertname="TepuiHostImpaired"}', value: 1 }
+          - { labels: '{alertname="TepuiStatusUnknown"}', value: 1 }
           - { labels: '{alertname="TepuiNoLeader"}', value: 1 }
           - { labels: '{alertname="TepuiLeaderUnstable"}', value: 1 }
           - { labels: '{alertname="TepuiCommitsStalled"}', value: 1 }

@@ -1,6 +1,7 @@
 //! Tests of the monitor: faults are planted in a secure cluster, and each must be explained and then disappear.
 
 mod alerts;
+mod dismissals;
 mod five_faults;
 mod grafana;
 mod recovery;

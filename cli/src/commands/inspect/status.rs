@@ -3,12 +3,14 @@
 //! It also does all that `tepui drivers` does, with the same JSON keys and exit codes, because scripts use it for that.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::{Value, json};
 use tepui_jobs_core::schedule::format_utc;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::text::format_count;
+use tokio::time::{Instant, sleep};
 
 use crate::api::{self, items, to_text};
 use crate::args::ClientArgs;
@@ -17,6 +19,8 @@ use crate::output::{self, Format, format_fields, megabytes, quantity};
 use crate::watch::WatchFlag;
 
 const GUIDE: &str = "docs/operations/troubleshooting.md";
+const OVERVIEW_PATH: &str = "/tepui/v1/view/overview";
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -83,9 +87,18 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
 }
 
 async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Value> {
+    let retry_until = Instant::now() + args.timeout / 2;
     let read = |path| api::read_from_any(args, client, path);
-    let (mut report, mut overview) =
-        tokio::try_join!(read(api::CLUSTER_PATH), read("/tepui/v1/view/overview"))?;
+    let (mut report, mut overview) = tokio::try_join!(read(api::CLUSTER_PATH), read(OVERVIEW_PATH))?;
+
+    // A new leader needs a moment to learn whether there are problems.
+    while matches!(items(&report["problems"]), [only] if only["kind"] == "status_unknown")
+        && Instant::now() < retry_until
+    {
+        sleep(RETRY_DELAY).await;
+        report = read(api::CLUSTER_PATH).await?;
+        overview = read(OVERVIEW_PATH).await?;
+    }
 
     // Only the dashboard needs these keys.
     for part in [&mut report, &mut overview] {
@@ -114,9 +127,7 @@ fn format_report(report: &Value, has_warnings: bool) -> String {
         text += &format!("Not shown: {} of these kinds.\n\n", format_count(omitted, "more problem"));
     }
 
-    let masters = items(&report["masters"]).iter();
-    let masters: Vec<_> =
-        masters.map(|master| format!("{} {}", master["node_id"], to_text(&master["state"]))).collect();
+    let masters: Vec<_> = items(&report["masters"]).iter().map(format_master).collect();
     let overview = &report["overview"];
     let format_share = |name: &str, format: fn(f64) -> String| {
         let amounts = overview["allocated"][name]
@@ -137,6 +148,12 @@ fn format_report(report: &Value, has_warnings: bool) -> String {
     ])
 }
 
+fn format_master(master: &Value) -> String {
+    let state =
+        if master["unreachable"] == true { "unreachable".to_owned() } else { to_text(&master["state"]) };
+    format!("{} {state}", master["node_id"])
+}
+
 /// Formats a list of problems, each followed by an empty line.
 pub(crate) fn format_problems(problems: &Value) -> String {
     let format_problem = |problem: &Value| {
@@ -146,6 +163,7 @@ pub(crate) fn format_problems(problems: &Value) -> String {
                 to_text(&problem["what"]),
             ),
             ("  since", problem["since_ms"].as_u64().map(format_utc).unwrap_or_default()),
+            ("  host", format_host(problem)),
             ("  why", to_text(&problem["why"])),
             ("  fix", to_text(&problem["remedy"])),
             ("  run", to_text(&problem["command"])),
@@ -156,4 +174,12 @@ pub(crate) fn format_problems(problems: &Value) -> String {
         ]) + "\n"
     };
     items(problems).iter().map(format_problem).collect()
+}
+
+fn format_host(problem: &Value) -> String {
+    let host = problem["host"].as_str().unwrap_or_default();
+    match problem["cause"].as_str() {
+        None | Some("unknown") => host.to_owned(),
+        Some(cause) => format!("{host} ({cause})"),
+    }
 }

@@ -27,7 +27,7 @@ impl Job {
 
         Some(RunResults {
             failed,
-            succeeded_at_ms: self.successes().filter_map(|run| run.finished_at_ms).max(),
+            succeeded_at_ms: self.successes().last().and_then(|run| run.finished_at_ms),
             overdue_run: self.find_overdue_run(now_ms),
         })
     }

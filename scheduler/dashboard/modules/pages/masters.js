@@ -24,7 +24,7 @@ export function mastersPage() {
     problemList(cluster.problems.filter(({ object }) => object.kind === "master" || object.kind === "cluster")),
     card("Members", table("masters", cluster.masters, (master) => master.node_id, [
       ["Master", ({ node_id }) => `Master ${node_id}${node_id === cluster.node_id ? " (this one)" : ""}`],
-      ["State", (master) => badge(master.state)],
+      ["State", (master) => badge(master.unreachable ? "unreachable" : master.state)],
       ["Address", (master) => masterLink(master.api)],
       ["Log index", (master) => format.number(master.matched_index), { kind: "number" }],
       ["Entries behind", (master) => format.number(master.lag), { kind: "number" }],

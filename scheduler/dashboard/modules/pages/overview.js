@@ -16,7 +16,7 @@ const MAX_GAP_MS = 180_000;
 
 /** @param {Cluster} cluster @param {Overview} overview */
 function summary({ masters, leader }, { agents, active_agents, tasks, running_tasks, total, allocated }) {
-  const up = masters.filter((master) => master.state !== "down" && master.state !== "unknown").length;
+  const up = masters.filter(({ state }) => !["down", "impaired", "unknown"].includes(state)).length;
   return h("div.tiles", {},
     tile("Masters", `${up} of ${masters.length}`, leader == null ? "no leader" : `master ${leader} leads`,
       { href: "#/masters", tone: up < masters.length && "bad" }),
@@ -47,7 +47,8 @@ function capacityCharts(points) {
 export function overviewPage() {
   const [overview, events] = [pollView("overview"), pollList("events", { limit: 8 })];
   return [heading("Overview"), whenLoaded(pollCluster(), (cluster) => [
-    problemList(cluster.problems, cluster.problems_omitted) || h("p.banner.good", {}, "Nothing needs attention."),
+    problemList(cluster.problems, cluster.problems_omitted)
+      || (!pollCluster().error && h("p.banner.good", {}, "Nothing needs attention.")),
     whenLoaded(overview, (data) => [summary(cluster, data), capacityCharts(data.history)]),
     card("Recent events", whenLoaded(events, ({ items }) => table("events", items, getEventKey, EVENT_COLUMNS)),
       link("All events", "events")),

@@ -159,8 +159,8 @@ async fn handle_read(
     }
 
     let render: fn(&App, &ReadView) -> Message = match kind {
-        Type::GetHealth => |_, _| Message {
-            get_health: Some(response::GetHealth { healthy: Some(true) }),
+        Type::GetHealth => |app, _| Message {
+            get_health: Some(response::GetHealth { healthy: Some(app.has_majority()) }),
             ..typed_response(ResponseType::GetHealth)
         },
         Type::GetFlags => |app, _| Message {

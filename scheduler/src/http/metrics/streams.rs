@@ -5,9 +5,11 @@
 
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_proto::restarts;
-use tepui_proto::stream_status::{REGISTER_KEY, StallNote, StreamStatus, WAITING_KEY};
-use tepui_scheduler_core::Registry;
+use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus, WAITING_KEY};
 use tepui_scheduler_core::registry::RegisterKey;
+use tepui_scheduler_core::{LocalView, Registry};
+
+use crate::monitor::is_stalled;
 
 /// One job, as the metrics see it.
 struct Stream {
@@ -16,19 +18,11 @@ struct Stream {
     stalled: bool,
 }
 
-/// Returns whether the job's running driver reports a stall.
-fn is_stalled(registry: &Registry, job: &str) -> bool {
-    let record = registry.registers.get(&RegisterKey { scope: job.into(), key: WAITING_KEY.into() });
-    let note = record.and_then(|record| serde_json::from_slice::<StallNote>(&record.value).ok());
-    note.zip(registry.driver(job))
-        .is_some_and(|(note, driver)| note.current_reason(driver.state(), driver.generation).is_some())
-}
-
 /// Returns the jobs that have a readable register, or are stalled before they have written one.
-fn find_streams(registry: &Registry) -> Vec<Stream> {
+fn find_streams(registry: &Registry, local: Option<&LocalView>) -> Vec<Stream> {
     let stalled_at_start = |key: &RegisterKey| {
         let register = RegisterKey { scope: key.scope.clone(), key: REGISTER_KEY.into() };
-        !registry.registers.contains_key(&register) && is_stalled(registry, &key.scope)
+        !registry.registers.contains_key(&register) && is_stalled(registry, local, &key.scope)
     };
     let streams = registry.registers.iter().filter_map(|(key, record)| {
         let status = match &*key.key {
@@ -36,14 +30,14 @@ fn find_streams(registry: &Registry) -> Vec<Stream> {
             WAITING_KEY if stalled_at_start(key) => StreamStatus::default(),
             _ => return None,
         };
-        Some(Stream { name: key.scope.to_string(), status, stalled: is_stalled(registry, &key.scope) })
+        Some(Stream { name: key.scope.to_string(), status, stalled: is_stalled(registry, local, &key.scope) })
     });
     streams.collect()
 }
 
 /// Renders the metrics of all streams. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
-pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
-    let streams = find_streams(registry);
+pub(crate) fn render(registry: &Registry, local: Option<&LocalView>, now_ms: i64) -> String {
+    let streams = find_streams(registry, local);
     let mut text = String::new();
     let mut family = |name: &str, help: &str, value_of: &dyn Fn(&Stream) -> Option<f64>| {
         let name = format!("tepui_stream_{name}");
@@ -157,7 +151,7 @@ mod tests {
     #[test]
     fn registers_are_exported_as_metrics() {
         let mut registry = Registry::default();
-        assert_eq!(render(&registry, 0), "");
+        assert_eq!(render(&registry, None, 0), "");
         let mut add = |scope: &str, key: &str, value: &'static str| {
             let record = RegisterRecord { value: Bytes::from_static(value.as_bytes()), ..Default::default() };
             registry.registers.insert(RegisterKey { scope: scope.into(), key: key.into() }, Arc::new(record));
@@ -186,7 +180,7 @@ mod tests {
         let failed = || ended(TaskState::TaskFailed, "command exited with status 1");
         let attempts = vec![failed(), ended(TaskState::TaskUnreachable, ""), failed(), Attempt::default()];
         registry.drivers.insert("clicks".into(), Arc::new(DriverRecord { attempts, ..Default::default() }));
-        let text = render(&registry, 10_500);
+        let text = render(&registry, None, 10_500);
         for line in [
             "# TYPE tepui_stream_records counter",
             "tepui_stream_records_total{stream=\"clicks\"} 6000",

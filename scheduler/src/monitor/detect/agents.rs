@@ -1,15 +1,17 @@
 //! Problems of agents: lost connections, disk faults, duplicate IDs and drains that do not finish.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::drain::parse_notice_ms;
+use tepui_proto::observation::Cause as FaultCause;
 use tepui_proto::tepui::agent_link::disk_fault;
 use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::registry::AgentRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 use tepui_std_ext::text::format_count;
 
-use super::Inputs;
+use super::{Inputs, verdicts};
+use crate::monitor::fault::HostFault;
 use crate::monitor::object::{ObjectRef, Right, Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::streams::is_stream;
@@ -24,6 +26,9 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
     let is_drained = |agent: &AgentRecord| agent.drain.as_ref().is_some_and(|drain| drain.drained);
     let lost = registry.agents.values().map(AsRef::as_ref);
     let lost = lost.filter(|agent| !registry.is_agent_connected(agent) && !is_drained(agent));
+    // An impaired agent runs, and its verdict says why it is not connected.
+    let impaired: BTreeSet<_> = verdicts::list_impaired_agents(local).collect();
+    let lost = lost.filter(|agent| !impaired.contains(&agent.id()));
     let (unreachable, disconnected): (Vec<_>, Vec<_>) =
         lost.partition(|agent| agent.unreachable_ms.is_some());
     for agents in [unreachable, disconnected] {
@@ -48,7 +53,8 @@ pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<P
         let cause = Cause::new(&why, remedy, &format!("{program} {}", quote(fault.path())));
         problems.push(
             Problem::new(problem::AGENT_DISK, Subject::agent(agent), predicate, cause)
-                .since(fault.since_wall_ms()),
+                .since(fault.since_wall_ms())
+                .caused_by(HostFault::on_agent(registry, id.as_str(), Some(FaultCause::Disk))),
         );
     }
 
@@ -85,7 +91,7 @@ fn find_duplicates(registry: &Registry, local: &LocalView) -> Vec<Problem> {
             agent.ip,
             rejected.join(", ")
         );
-        let remedy = "Find out which host has the copy. Stop its agent, empty its work directory and start it \
+        let remedy = "Find out which host has the copy. Stop its agent, move its work directory aside and start it \
                       again; without cgroups, also reboot it to end its tasks. If the original is the rejected \
                       one, also stop its agent for 30 seconds.";
         let cause = Cause::new(&why, remedy, "tepui agents");
@@ -116,15 +122,21 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
     };
 
     let why = format!("{why}. This affects {}", format_count(tasks.sum::<usize>(), "task"));
-    let remedy = "Check the host, the agent's service and the network, and that its work directory is mounted. \
-                  If it will not return, use `tepui agents gone`.";
-    let cause = Cause::new(&why, remedy, "tepui agents");
+    let mut remedy =
+        "Check the host, the agent's service and its link, and that its work directory is mounted."
+            .to_owned();
+    // Many agents are lost together through the network, with their data intact.
+    if group.len() == 1 && first.unreachable_ms.is_some() {
+        remedy += " Only if its disk is lost for good, use `tepui agents gone`, which gives up its volumes and WALs.";
+    }
+    let cause = Cause::reported(&why, &remedy, "tepui agents");
 
     if group.len() == 1 {
         let since_ms = if first.unreachable_ms.is_some() { first.unreachable_wall_ms } else { 0 };
         // A wiped host returns under the same name, so only the ID tells which agent to mark gone.
         let predicate = format!("is {state} (ID {})", first.id().as_str());
-        return Problem::new(kind, Subject::agent(first), &predicate, cause).since(since_ms);
+        let fault = HostFault::on_agent(registry, first.id().as_str(), None);
+        return Problem::new(kind, Subject::agent(first), &predicate, cause).since(since_ms).caused_by(fault);
     }
 
     let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
@@ -140,8 +152,7 @@ fn describe_retirement(registry: &Registry, agent: &AgentRecord) -> Problem {
     let cause = if !has_volumes && let Some(stream) = registry.find_stream_with_wal_on(&id) {
         subject = subject.requiring(Right::All, Object::ANY);
         let why = format!("it has a WAL of stream {stream}, and no receiver that could hand it over");
-        let remedy = "Reactivate the agent, stop the stream and submit it again, and repeat the drain. \
-                      `tepui agents gone` gives this copy of the records up instead.";
+        let remedy = "Reactivate the agent, stop the stream and submit it again, and repeat the drain.";
         Cause::new(&why, remedy, &format!("tepui agents reactivate {}", quote(id.as_str())))
     } else {
         let why =
@@ -173,7 +184,7 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
     });
 
     let (why, remedy) = if !registry.is_agent_connected(agent) {
-        ("it is not connected, so it cannot stop them", "Start the agent, or mark it gone.")
+        ("it is not connected, so it cannot stop them", "Start the agent, or restore its link.")
     } else if live().next().is_none() {
         ("a framework has not acknowledged its last updates", "Start that framework, or tear it down.")
     } else if is_receiver {

@@ -45,7 +45,8 @@ impl CloneWatcher {
             let agent = registry.agents.get(id)?;
             let why =
                 format!("a work directory was copied, and two agents register in turn from {}", agent.ip);
-            let remedy = "Stop the copy's agent, empty its work directory, and start it with its own --ip.";
+            let remedy =
+                "Stop the copy's agent, move its work directory aside, and start it with its own --ip.";
             let cause = Cause::new(&why, remedy, "tepui agents");
             Some(Problem::new(
                 problem::AGENT_DUPLICATE,

@@ -11,6 +11,8 @@ mod routes;
 mod runs;
 pub(super) mod secrets;
 pub(super) mod tasks;
+pub(super) mod timing;
+pub(super) mod verdicts;
 mod volumes;
 mod workloads;
 
@@ -39,6 +41,7 @@ pub(super) struct Inputs<'a> {
 /// Finds the problems of agents, frameworks, drivers, streams, jobs and the queue.
 pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     let mut problems = agents::find_problems(inputs);
+    problems.extend(verdicts::find_problems(inputs));
     problems.extend(routes::find_problems(inputs.registry));
     problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));

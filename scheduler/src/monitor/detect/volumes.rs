@@ -92,7 +92,7 @@ fn check_foreign_task(registry: &Registry, row: &TaskRow) -> Option<Problem> {
 
 fn describe_missing(registry: &Registry, agent: &AgentRecord, alert: &VolumeAlert) -> Problem {
     let why = format!("the directory {} is gone or not mounted, so no task can start on it", alert.path());
-    let remedy = "Mount its disk, or restore an export with `tepui volume import`. To start without the data, \
+    let remedy = "Mount its disk, or restore an export with `tepui volume import`. Only if the data is lost, \
                   create the directory; for a mount point, do what the task's error says.";
     let command = format!("tepui volume list --agent {}", quote(agent.id().as_str()));
     let cause = explain_move(registry, alert).unwrap_or_else(|| Cause::new(&why, remedy, &command));
@@ -134,8 +134,8 @@ fn describe_unclaimed(agent: &AgentRecord, id: &str) -> Option<Problem> {
     let (_, volume) = agent.list_job_volumes().find(|(other, _)| *other == id)?;
     let (role, _) = volume_name(volume)?;
     let why = format!("volume {id} of role {role} is newer than the restored backup");
-    let remedy = "Run its job's file again. If the instance has other volumes, replace them with \
-                  `tepui volume adopt`, or give these up with `tepui volume delete`.";
+    let remedy = "Run its job's file again. If the instance has other volumes, `tepui volume adopt` exchanges them \
+                  and keeps both. Use `tepui volume delete` only for data that you do not need.";
     let cause =
         Cause::new(&why, remedy, &format!("tepui volume list --agent {}", quote(agent.id().as_str())));
 

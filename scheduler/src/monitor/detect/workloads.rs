@@ -12,6 +12,7 @@ use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::text::format_count;
 
 use super::placement::{Need, PlacementExplainer};
+use super::verdicts::{DriverWait, list_driver_waits, list_impaired_agents};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
 use crate::monitor::object::{ObjectRef, Subject, find_driver, quote, shorten};
@@ -24,7 +25,7 @@ use crate::view::tasks;
 const MAX_WAITING_JOBS: usize = 200;
 const MAX_BLOCKED_PER_JOB: usize = 20;
 const MAX_RESOURCE_KINDS: usize = 16;
-const LOST_VOLUME_REMEDY: &str = "Bring that agent back. If it will not return, \
+const LOST_VOLUME_REMEDY: &str = "Bring that agent back, which has the data. Only if its disk is lost for good, \
      use `tepui agents gone`, and then `tepui volume import` or `tepui job abandon-volumes`.";
 
 struct Detector<'a> {
@@ -202,7 +203,7 @@ impl Detector<'_> {
         let subject = Subject::status(registry, driver);
         let command = format!("tepui stream status {}", quote(name));
         let Some(streams::Stall { cause: stalled_on, mut reason, since_ms }) =
-            streams::find_stall(registry, driver)
+            streams::find_stall(registry, self.inputs.local, driver)
         else {
             let warning = streams::read_alarms(registry, name).warning?;
             let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
@@ -216,11 +217,21 @@ impl Detector<'_> {
             reason = format!("{reason}. Sink: {sink}");
         }
 
+        let waits = list_driver_waits(self.inputs.local).filter(|wait| wait.driver == name);
+        let wait = waits.min_by_key(DriverWait::is_past);
+        let fault = wait.as_ref().map(|wait| wait.locate(registry));
+
         let remedy = "Restore or correct what it waits for. It retries, and continues from its last commit.";
         let cause = if stalled_on == StallCause::Executors { self.explain_executors(driver) } else { None };
         let cause =
             cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
-        Some(Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause).since(since_ms))
+        let problem = match (wait, since_ms) {
+            (Some(wait), None) => {
+                Problem::new(problem::STREAM_STALLED, subject, "is stalled", wait.explain(registry))
+            }
+            _ => Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause),
+        };
+        Some(Problem { fault, ..problem }.since(since_ms.unwrap_or(0)))
     }
 
     /// Reports the problems that a stream's driver has raised. Once it has ended, it can no longer clear them.
@@ -245,7 +256,7 @@ impl Detector<'_> {
     /// Reports the WALs of a stalled stream. Any other stream has their warning in its status.
     fn check_wals(&self, driver: &DriverRecord) -> Option<Problem> {
         let registry = self.inputs.registry;
-        streams::find_stall(registry, driver)?;
+        streams::find_stall(registry, self.inputs.local, driver)?;
 
         let warning = streams::read_wal_warning(registry, driver.name())?;
         let command = format!("tepui stream status {}", quote(driver.name()));
@@ -324,7 +335,9 @@ impl Detector<'_> {
             BlockedAction::Drain if registry.machine_of(agent?).is_some() => {
                 ("holds up maintenance", "Fix what it waits for, or take the machine down with --force.")
             }
-            BlockedAction::Recovery => ("has lost an instance", LOST_VOLUME_REMEDY),
+            BlockedAction::Recovery => {
+                ("has lost an instance", self.advise_on_volumes(blocked.agent_id.as_deref()))
+            }
             BlockedAction::Drain | BlockedAction::Move | BlockedAction::Other => return None,
         };
 
@@ -336,6 +349,12 @@ impl Detector<'_> {
         Some(Problem { key, ..problem })
     }
 
+    /// An agent that is only impaired still reports, so its volumes must not be given up.
+    fn advise_on_volumes(&self, agent: Option<&str>) -> &'static str {
+        let is_impaired = list_impaired_agents(self.inputs.local).any(|id| Some(id.as_str()) == agent);
+        if is_impaired { "Repair that host, which still has the data." } else { LOST_VOLUME_REMEDY }
+    }
+
     /// Explains the wait of an instance whose volumes are on an agent that is out of service. No other agent can help.
     fn explain_volume_agent(&self, driver: &DriverRecord, job: &JobSummary) -> Option<Cause> {
         let registry = self.inputs.registry;
@@ -344,7 +363,7 @@ impl Detector<'_> {
             let remedy = if registry.is_gone(&AgentId::from(id)) {
                 "Use `tepui volume import`, or `tepui job abandon-volumes` to start without the data."
             } else {
-                "Bring that agent back. If it will not return, use `tepui volume import`, or \
+                "Bring that agent back. Only if its disk is lost for good, use `tepui volume import`, or \
                  `tepui job abandon-volumes` to start without the data."
             };
             return Some(Cause::new(
@@ -355,7 +374,7 @@ impl Detector<'_> {
         };
 
         let (state, remedy, command) = if !registry.is_agent_connected(agent) {
-            ("is not connected", LOST_VOLUME_REMEDY, "tepui agents".to_owned())
+            ("is not connected", self.advise_on_volumes(Some(id)), "tepui agents".to_owned())
         } else if agent.deactivated {
             let command = format!("tepui agents reactivate {}", quote(id));
             (

@@ -128,6 +128,8 @@ fn describe_expiry(expiry: &Expiry, now_ms: u64) -> Problem {
         key: format!("{}/{}", expiry.kind, expiry.id),
         since_ms: None,
         volume: None,
+        failure_id: None,
+        fault: None,
         what: format!("{} {state}", expiry.title),
         cause: Cause::new(&format!("{when}. {}", expiry.consequence), expiry.remedy, expiry.command),
     }

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use tepui_jobs::driver::JobClient;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{JobState, JobStatus, JobSummary, WaitingCause};
-use tepui_proto::stream_status::{StallNote, WAITING_KEY};
 use tepui_std_ext::duration::format_duration_ms;
 
 use super::target::{DriverArgs, JobHandle, describe_missing, ensure_one_role, list_page};
@@ -119,16 +118,10 @@ async fn list(args: &DriverArgs) -> anyhow::Result<String> {
     let client = args.client.client()?;
     for driver in &streams {
         let Some(spec) = &driver.spec else { continue };
-        let stall: StallNote = if driver.registers.iter().any(|register| register.key() == WAITING_KEY) {
-            // The caller may lack the right to read registers. That must not hide the other rows.
-            Box::pin(stream_status::read_register(&client, spec.name(), WAITING_KEY))
-                .await
-                .unwrap_or_default()
-        } else {
-            StallNote::default()
-        };
+        // The caller may lack the right to read registers. That must not hide the other rows.
+        let stall = Box::pin(stream_status::fetch_stall(&client, driver)).await.unwrap_or_default();
 
-        let (state, details) = stream_status::describe_state(driver, &stall);
+        let (state, details) = stream_status::describe_state(driver, stall.as_deref());
         table.row([
             spec.name().to_owned(),
             spec.role().to_owned(),

@@ -18,6 +18,7 @@ use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 use tepui_streaming::submit::{is_publish_only, is_stream};
 
 use super::summary::{Backlog, StreamSummary};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
 use crate::output::{self, Format, Table, quantity};
@@ -136,13 +137,32 @@ pub(crate) async fn read_register<T: DeserializeOwned + Default>(
     Ok(serde_json::from_slice(found.value()).unwrap_or_default())
 }
 
+/// Returns what a running stream is stalled on: by its own report, or else as the leader sees it.
+pub(crate) async fn fetch_stall(client: &Client, driver: &Driver) -> anyhow::Result<Option<String>> {
+    let Some(spec) = &driver.spec else { return Ok(None) };
+    if driver.state() != DriverState::DriverRunning {
+        return Ok(None);
+    }
+
+    let note: StallNote = read_register(client, spec.name(), WAITING_KEY).await?;
+    if let Some(reason) = note.current_reason(driver.state(), driver.generation()) {
+        return Ok(Some(reason.to_owned()));
+    }
+
+    // Older masters lack this view, and the client may lack the right to it.
+    let path = api::with_query(api::CLUSTER_PATH, &[("kind", "stream"), ("id", spec.name())]);
+    let cluster = api::read(client, &path).await.unwrap_or_default();
+    let mut problems = api::items(&cluster["problems"]).iter();
+    Ok(problems.find_map(|problem| problem["waiting_for"].as_str()).map(str::to_owned))
+}
+
 /// Returns the state and the details of a stream for the table of `tepui job status`.
-pub(crate) fn describe_state(driver: &Driver, stall: &StallNote) -> (&'static str, String) {
+pub(crate) fn describe_state(driver: &Driver, stall: Option<&str>) -> (&'static str, String) {
     if is_stopped(driver) {
         return ("STOPPED", RESUME_HINT.to_owned());
     }
 
-    match stall.current_reason(driver.state(), driver.generation()) {
+    match stall {
         Some(reason) => ("STALLED", format!("waiting for {}", escape_controls(reason))),
         None => (drivers::state_name(driver), drivers::describe(driver).unwrap_or_default()),
     }
@@ -155,7 +175,6 @@ fn is_stopped(driver: &Driver) -> bool {
 pub(crate) async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
     let status = read_register(client, &name, REGISTER_KEY).await?;
-    let stall: StallNote = read_register(client, &name, WAITING_KEY).await?;
     let now_ms = unix_time_ms();
     Ok(JobReport {
         state: drivers::state_name(driver),
@@ -163,7 +182,7 @@ pub(crate) async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Re
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
-        waits_for: stall.current_reason(driver.state(), driver.generation()).map(str::to_owned),
+        waits_for: Box::pin(fetch_stall(client, driver)).await?,
         receivers: fetch_receivers(client, &name, driver).await?,
         summary: StreamSummary::new(&status, now_ms),
         name,
@@ -317,9 +336,13 @@ mod tests {
         let stall: StallNote = serde_json::from_str(r#"{"generation":0,"for":"its sink"}"#).unwrap();
         let driver = |state: DriverState| Driver { state: Some(state as i32), ..Default::default() };
 
+        let describe = |driver: &Driver, note: &StallNote| {
+            describe_state(driver, note.current_reason(driver.state(), 0))
+        };
+
         let running = driver(DriverState::DriverRunning);
-        assert_eq!(describe_state(&running, &stall), ("STALLED", "waiting for its sink".to_owned()));
-        assert_eq!(describe_state(&running, &StallNote::default()).0, "RUNNING");
-        assert_eq!(describe_state(&driver(DriverState::DriverFinished), &stall).0, "FINISHED");
+        assert_eq!(describe(&running, &stall), ("STALLED", "waiting for its sink".to_owned()));
+        assert_eq!(describe(&running, &StallNote::default()).0, "RUNNING");
+        assert_eq!(describe(&driver(DriverState::DriverFinished), &stall).0, "FINISHED");
     }
 }

@@ -144,6 +144,10 @@ impl ViewRequest<'_> {
     }
 
     async fn render(&self, name: &str) -> ViewResult {
+        if matches!(name, "cluster" | "overview") && self.query.get("kind").is_none() {
+            crate::monitor::wait_until_settled(self.app).await;
+        }
+
         let render: fn(&Scope) -> ViewResult = match name {
             "cluster" => {
                 return self.run_blocking(&CLUSTER_PERMITS, |scope| Ok(describe_cluster(scope))).await;

@@ -1,0 +1,71 @@
+//! The host and the cause that a problem names, and the remedy for each cause. None of them gives up data.
+
+use tepui_proto::observation::Cause as FaultCause;
+use tepui_scheduler_core::Registry;
+
+use super::object::{ObjectRef, shorten};
+use super::problem::Cause;
+
+pub(super) const DOCTOR_COMMAND: &str = "tepui doctor --cluster";
+
+#[derive(Clone)]
+pub(super) struct HostFault {
+    pub(super) host: String,
+    /// Unknown for a host that is merely silent.
+    pub(super) cause: Option<FaultCause>,
+}
+
+impl HostFault {
+    pub(super) fn on_agent(registry: &Registry, id: &str, cause: Option<FaultCause>) -> Self {
+        Self { host: name_agent(registry, id), cause }
+    }
+
+    /// `address` is `HOST:PORT`.
+    pub(super) fn at_address(address: &str, cause: Option<FaultCause>) -> Self {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        Self { host: shorten(host.trim_matches(['[', ']'])), cause }
+    }
+
+    pub(super) fn cause_name(&self) -> &'static str {
+        match self.cause {
+            Some(FaultCause::Disk) => "disk",
+            Some(FaultCause::Link) => "link",
+            Some(FaultCause::Port) => "port",
+            Some(FaultCause::Name) => "name",
+            Some(FaultCause::Clock) => "clock",
+            None => "unknown",
+        }
+    }
+}
+
+pub(super) fn name_agent(registry: &Registry, id: &str) -> String {
+    registry.agents.get(id).map_or_else(|| shorten(id), |agent| ObjectRef::agent(agent).name)
+}
+
+/// Returns what a host has, such as `a blocked port`.
+pub(super) fn describe(cause: FaultCause) -> &'static str {
+    match cause {
+        FaultCause::Disk => "a stalled or failing disk",
+        FaultCause::Link => "a faulty link",
+        FaultCause::Port => "a closed port",
+        FaultCause::Name => "a name that does not resolve",
+        FaultCause::Clock => "a wrong clock",
+    }
+}
+
+pub(super) fn advise(why: &str, cause: FaultCause) -> Cause {
+    let remedy = match cause {
+        FaultCause::Disk => {
+            "Read the kernel's log on that host, and repair or relieve the disk. Keep its data."
+        }
+        FaultCause::Link => {
+            "Check that host's routes, MTU and packet loss, and that its firewall admits all of Tepui's ports."
+        }
+        FaultCause::Port => {
+            "Open Tepui's ports in that host's firewall, including the agent's --internal-ports."
+        }
+        FaultCause::Name => "Repair the name server or the host's record. It recovers by itself.",
+        FaultCause::Clock => "Synchronize that host's clock, such as with NTP. It recovers by itself.",
+    };
+    Cause::new(why, remedy, DOCTOR_COMMAND)
+}

@@ -1,0 +1,197 @@
+//! Tests of the problems of hosts that are alive but broken, and of failures that last until they are dismissed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tepui_proto::observation::{Cause, Subject};
+use tepui_proto::stream_status::REGISTER_KEY;
+use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+use tepui_raft_store::{Election, ElectionKind, Fault, Health, Peer, Status, Timing};
+use tepui_scheduler_core::judge::{Action, Finding, Verdict};
+use tepui_scheduler_core::registry::{DriverRecord, RegisterKey};
+use tepui_scheduler_core::{LocalView, Registry};
+
+use super::detect::{self, Inputs, timing};
+use super::problem::{KINDS, Problem, Severity};
+use super::tests::{inputs, with_agents};
+use super::{is_stalled, members, streams};
+
+/// Returns the kind, the host and the cause of each problem.
+fn summarize(problems: &[Problem]) -> String {
+    let lines = problems.iter().map(|problem| match &problem.fault {
+        Some(fault) => format!("{} {} {}", problem.kind.name, fault.host, fault.cause_name()),
+        None => problem.kind.name.to_owned(),
+    });
+    lines.collect::<Vec<_>>().join(", ")
+}
+
+fn three_masters() -> Status {
+    let peer = |id| Peer { peer_addr: String::new(), api_addr: format!("m{id}:1") };
+    Status { node_id: 1, members: (1..=3).map(|id| (id, (peer(id), true))).collect(), ..Status::default() }
+}
+
+fn with_stream(state: DriverState) -> Registry {
+    let mut registry = with_agents(&["cpus:1"; 2]);
+    let spec = Some(DriverSpec { name: Some("s".to_owned()), ..Default::default() });
+    registry
+        .drivers
+        .insert("s".into(), Arc::new(DriverRecord { spec, state: state as i32, ..Default::default() }));
+    registry.registers.insert(RegisterKey { scope: "s".into(), key: REGISTER_KEY.into() }, Arc::default());
+    registry
+}
+
+fn with_verdict(finding: Finding, waited_ms: u64, action: Action) -> LocalView {
+    let verdict = Verdict { finding, cause: Cause::Link, waited_ms, action };
+    LocalView { verdicts: Arc::new(vec![verdict]), ..LocalView::default() }
+}
+
+#[test]
+fn only_a_stopped_master_is_to_be_started() {
+    let status = Status { silent: vec![2], ..three_masters() };
+    for (fault, expected) in [
+        (Fault::Stopped, "master_down m2 unknown"),
+        (Fault::Silent, "master_down m2 unknown"),
+        (Fault::DiskStalled, "master_disk m2 disk"),
+        (Fault::Partitioned, "master_impaired m2 link"),
+        (Fault::PortBlocked, "master_impaired m2 port"),
+        (Fault::Unresolved, "master_impaired m2 name"),
+        (Fault::CertificateTime, "master_impaired m2 clock"),
+    ] {
+        let mut health = Health::default();
+        health.members.entry(2).or_default().fault = Some(fault);
+
+        for leader in [Some(1), None] {
+            let problems = members::check(&members::list(&status, &health, leader), 0);
+            assert_eq!(summarize(&problems), expected);
+            assert_eq!(problems[0].what.contains("down"), fault == Fault::Stopped);
+            assert_eq!(problems[0].cause.remedy.contains("start"), fault == Fault::Stopped);
+        }
+    }
+}
+
+#[test]
+fn a_standby_that_takes_no_entries_is_reported_however_few_it_lacks() {
+    for (seconds, expected) in [(2, ""), (3, "master_lagging m3 unknown")] {
+        let mut health = Health::default();
+        health.members.entry(3).or_default().replication_stall = Duration::from_secs(seconds);
+        assert_eq!(
+            summarize(&members::check(&members::list(&three_masters(), &health, Some(1)), 0)),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_distant_master_gets_timers_that_suit_it() {
+    for (timers, round_trip_ms, advice) in [
+        (Timing::LAN, 30, None),
+        (Timing::LAN, 80, Some("`--raft-profile wan`.")),
+        (Timing::WAN, 200, None),
+        (Timing::WAN, 300, Some("--raft-election-min 1000ms --raft-election-max 2000ms`.")),
+    ] {
+        let mut health = Health::default();
+        health.timing = timers;
+        let member = health.members.entry(2).or_default();
+        member.responds = true;
+        member.round_trip = Some(Duration::from_millis(round_trip_ms));
+
+        match (&timing::check_timers(&three_masters(), &health)[..], advice) {
+            ([], None) => {}
+            ([problem], Some(advice)) => {
+                assert!(problem.cause.remedy.ends_with(advice), "{}", problem.cause.remedy)
+            }
+            (problems, _) => panic!("{round_trip_ms} ms: {}", summarize(problems)),
+        }
+    }
+}
+
+#[test]
+fn elections_are_frequent_only_while_timeouts_recur() {
+    for (kind, ages, expected) in [
+        (ElectionKind::Timeout, [40, 30, 20, 10], "frequent_elections"),
+        (ElectionKind::Timeout, [400, 300, 200, 100], "frequent_elections"),
+        (ElectionKind::Timeout, [70, 60, 50, 40], ""),
+        (ElectionKind::Timeout, [700, 30, 20, 10], ""),
+        (ElectionKind::Transfer, [40, 30, 20, 10], ""),
+    ] {
+        let mut health = Health::default();
+        for age in ages {
+            let mut election = Election::default();
+            election.kind = kind;
+            election.age = Duration::from_secs(age);
+            health.elections.push(election);
+        }
+        assert_eq!(summarize(&timing::check_timers(&three_masters(), &health)), expected, "{ages:?}");
+    }
+}
+
+#[test]
+fn a_wrong_clock_is_named_with_its_direction() {
+    let registry = with_agents(&["cpus:1"]);
+    let problems = timing::check_clocks(&registry, &three_masters(), &[(2, 9_000)], &[("a0".into(), -9_000)]);
+    assert_eq!(summarize(&problems), "clock_skew m2 clock, clock_skew a0 clock");
+    assert!(problems[0].cause.why.contains("9 s ahead") && problems[1].cause.why.contains("9 s behind"));
+}
+
+#[test]
+fn each_verdict_names_its_host_and_all_views_agree_on_a_stall() {
+    let registry = with_stream(DriverState::DriverRunning);
+    let peer = || Subject::Agent("a1".to_owned());
+    let stalled = |subject| Finding::StalledDriver { driver: "s".to_owned(), agent: "a0".into(), subject };
+    let cut_off = || Finding::ImpairedDriver { driver: "s".to_owned(), agent: "a0".into(), subject: peer() };
+
+    for (finding, waited_ms, action, expected) in [
+        (stalled(None), 9_000, Action::Report, ""),
+        (stalled(None), 10_000, Action::Report, "stream_stalled a0 unknown"),
+        (stalled(Some(peer())), 10_000, Action::Report, "stream_stalled a1 link"),
+        (cut_off(), 3_000, Action::Moved, "driver_blocked a0 link"),
+        (Finding::Overload { agent: "a1".into() }, 9_000, Action::Report, ""),
+        (Finding::Overload { agent: "a1".into() }, 10_000, Action::Report, "agent_slow a1 link"),
+    ] {
+        let local = with_verdict(finding, waited_ms, action);
+        let local = Some(&local);
+        assert_eq!(summarize(&detect::find_problems(Inputs { local, ..inputs(&registry, 0) })), expected);
+
+        let row = streams::render_row(&registry, local, &registry.drivers["s"], 0);
+        let views = [row["state"] == "stalled", is_stalled(&registry, local, "s")];
+        assert_eq!(views, [expected.starts_with("stream_stalled"); 2]);
+    }
+}
+
+#[test]
+fn an_impaired_agent_is_not_to_be_given_up() {
+    let mut registry = Registry { epoch: 2, ..with_agents(&["cpus:1"]) };
+    Arc::make_mut(&mut registry.agents["a0"]).unreachable_ms = Some(1);
+    let local = with_verdict(Finding::ImpairedAgent { agent: "a0".into() }, 60_000, Action::Moved);
+
+    let problems = detect::find_problems(Inputs { local: Some(&local), ..inputs(&registry, 0) });
+    assert_eq!(summarize(&problems), "agent_impaired a0 link");
+    assert!(!problems[0].cause.remedy.contains("gone"));
+}
+
+#[test]
+fn a_failure_outlasts_a_year_and_its_dismissal_does_not_hide_the_next() {
+    let mut registry = with_stream(DriverState::DriverFailed);
+    let find = |registry: &Registry| detect::find_problems(inputs(registry, 366 * 86_400_000)).remove(0);
+
+    let first = find(&registry);
+    assert!(first.kind.name == "stream_failed" && !first.is_dismissed(&registry));
+
+    Arc::make_mut(&mut registry.drivers["s"]).dismissed_failures.extend(first.failure_id);
+    assert!(find(&registry).is_dismissed(&registry));
+
+    Arc::make_mut(&mut registry.drivers["s"]).generation += 1;
+    assert!(!find(&registry).is_dismissed(&registry));
+}
+
+#[test]
+fn every_kind_of_problem_has_an_alert() {
+    let rules = include_str!("../../../docs/operations/alerts.yml");
+    let selected: Vec<_> = rules.split(['"', '|']).collect();
+    // Their rules use metrics that standbys have too.
+    let covered = ["no_leader", "master_disk_full", "stream_stalled"];
+
+    for kind in KINDS.iter().filter(|kind| kind.severity != Severity::Info) {
+        assert!(selected.contains(&kind.name) || covered.contains(&kind.name), "{}", kind.name);
+    }
+}

@@ -1,0 +1,204 @@
+//! The state of each master, from Raft's replication and from the masters' probes of each other.
+//!
+//! A master is `down` only if its host refuses connections. One that is merely silent may be running.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tepui_proto::observation::Cause as FaultCause;
+use tepui_raft_store::{self as raft, Fault, Health, MemberHealth, Status};
+use tepui_std_ext::duration::DurationStyle;
+
+use super::fault::{self, HostFault};
+use super::object::Subject;
+use super::problem::{self, Cause, Problem};
+
+/// A member lags if it lacks this many committed entries, or takes none for this long.
+const MAX_LAG_ENTRIES: u64 = 500;
+const MAX_REPLICATION_STALL: Duration = Duration::from_secs(3);
+const STATUS_COMMAND: &str = "tepui raft status";
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum MemberState {
+    Leader,
+    Standby,
+    Learner,
+    Lagging,
+    Impaired,
+    /// Programs know both as `down`.
+    #[serde(rename = "down")]
+    Unreachable,
+    Down,
+    Unknown,
+}
+
+#[derive(Serialize)]
+pub(super) struct MasterRow {
+    node_id: u64,
+    api: String,
+    voter: bool,
+    state: MemberState,
+    /// Whether it is silent, but may be running.
+    unreachable: bool,
+    matched_index: Option<u64>,
+    lag: Option<u64>,
+    heard_ms_ago: Option<u64>,
+    #[serde(skip)]
+    health: MemberHealth,
+}
+
+/// Lists the members. Only the leader knows how far the others have replicated.
+pub(super) fn list(status: &Status, health: &Health, leader: Option<u64>) -> Vec<MasterRow> {
+    let rows = status.members.iter().map(|(&node_id, (peer, voter))| {
+        let matched_index = status.replication.get(&node_id).copied().flatten();
+        let lag = status.replication.get(&node_id).and(status.committed_index);
+        let lag = lag.map(|committed| committed.saturating_sub(matched_index.unwrap_or(0)));
+
+        let health = health.members.get(&node_id).cloned().unwrap_or_default();
+        let is_silent = status.silent.contains(&node_id);
+        let is_behind = lag > Some(MAX_LAG_ENTRIES) || health.replication_stall >= MAX_REPLICATION_STALL;
+
+        let state = match health.fault {
+            _ if leader == Some(node_id) => MemberState::Leader,
+            _ if find_impairment(&health).is_some() => MemberState::Impaired,
+            Some(Fault::Stopped) => MemberState::Down,
+            Some(Fault::Silent | Fault::Rejected) => MemberState::Unreachable,
+            _ if is_silent && !(health.responds && is_behind) => MemberState::Unreachable,
+            _ if node_id != status.node_id && leader != Some(status.node_id) => MemberState::Unknown,
+            _ if is_behind => MemberState::Lagging,
+            _ if *voter => MemberState::Standby,
+            _ => MemberState::Learner,
+        };
+
+        let heard_ms_ago = status.heard.get(&node_id).map(|age| age.as_millis() as u64);
+        MasterRow {
+            node_id,
+            api: peer.api_addr.clone(),
+            voter: *voter,
+            state,
+            unreachable: state == MemberState::Unreachable,
+            matched_index,
+            lag,
+            heard_ms_ago,
+            health,
+        }
+    });
+    rows.collect()
+}
+
+/// Returns a fault whose cause is known. A disk that is only slow or nearly full has a check of its own.
+fn find_impairment(health: &MemberHealth) -> Option<(Fault, FaultCause)> {
+    let fault = health.fault.filter(|fault| !matches!(fault, Fault::DiskFull | Fault::DiskSlow))?;
+    let cause = match fault.cause()? {
+        raft::FaultCause::Disk => FaultCause::Disk,
+        raft::FaultCause::Port => FaultCause::Port,
+        raft::FaultCause::Name => FaultCause::Name,
+        raft::FaultCause::Clock => FaultCause::Clock,
+        _ => FaultCause::Link,
+    };
+    Some((fault, cause))
+}
+
+pub(super) fn check(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
+    use MemberState::{Down, Impaired, Lagging, Unreachable};
+
+    let voters = rows.iter().filter(|row| row.voter).count();
+    let up =
+        rows.iter().filter(|row| row.voter && !matches!(row.state, Down | Unreachable | Impaired)).count();
+    let risk = if up == voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
+    let tally = format!("{up} of {voters} masters are up{risk}");
+
+    let problems = rows.iter().filter_map(|row| match (find_impairment(&row.health), row.state) {
+        (Some((fault, cause)), _) => Some(row.describe_impairment(fault, cause, now_ms)),
+        (None, Down | Unreachable) => Some(row.describe_silence(&tally, now_ms)),
+        (None, Lagging) => Some(row.describe_lag()),
+        _ => None,
+    });
+    problems.collect()
+}
+
+/// Reports the disks that only the probes show to be full or slow, such as a separate one for checkpoints.
+pub(super) fn check_other_disks(rows: &[MasterRow], known: &[Problem]) -> Vec<Problem> {
+    let problems = rows.iter().filter_map(|row| {
+        let fault = row.health.fault.filter(|fault| matches!(fault, Fault::DiskFull | Fault::DiskSlow))?;
+        let remedy =
+            "Free space on each disk below its --work-dir, and move other work off it. Keep Tepui's files.";
+        let cause = Cause::new(&fault.to_string(), remedy, STATUS_COMMAND);
+        let problem = Problem::new(
+            problem::MASTER_DISK,
+            Subject::master(row.node_id),
+            "has a slow or full disk",
+            cause,
+        );
+        Some(problem.caused_by(HostFault::at_address(&row.api, Some(FaultCause::Disk))))
+    });
+    problems.filter(|problem| known.iter().all(|other| other.key != problem.key)).collect()
+}
+
+impl MasterRow {
+    fn describe_impairment(&self, fault: Fault, cause: FaultCause, now_ms: u64) -> Problem {
+        let kind = if cause == FaultCause::Disk { problem::MASTER_DISK } else { problem::MASTER_IMPAIRED };
+        let mut advice = fault::advise(&fault.to_string(), cause);
+        if fault == Fault::DiskFailed && !self.health.responds {
+            advice.remedy += " Then start the master again.";
+        }
+
+        let predicate = format!("({}) has {}", self.api, fault::describe(cause));
+        Problem::new(kind, Subject::master(self.node_id), &predicate, advice)
+            .caused_by(HostFault::at_address(&self.api, Some(cause)))
+            .since(now_ms.saturating_sub(self.health.fault_age.as_millis() as u64))
+    }
+
+    fn describe_silence(&self, tally: &str, now_ms: u64) -> Problem {
+        let (state, remedy) = match self.health.fault {
+            Some(Fault::Stopped) => (
+                "is down",
+                "Read its log and start it again. Only if its disk is lost, run `tepui raft rejoin` there.",
+            ),
+            Some(Fault::Rejected) => (
+                "rejects the other masters",
+                "Read its log, and compare its secret and certificate with theirs.",
+            ),
+            _ => (
+                "is unreachable",
+                "It may still be running. Check its link and firewall, and that its host is up.",
+            ),
+        };
+
+        let silence_ms = self.heard_ms_ago.unwrap_or(self.health.fault_age.as_millis() as u64);
+        let why =
+            format!("it has not responded for {}. {tally}", DurationStyle::Approximate.format_ms(silence_ms));
+        let cause = Cause::new(&why, remedy, STATUS_COMMAND);
+        Problem::new(
+            problem::MASTER_DOWN,
+            Subject::master(self.node_id),
+            &format!("({}) {state}", self.api),
+            cause,
+        )
+        .caused_by(HostFault::at_address(&self.api, None))
+        .since(now_ms.saturating_sub(silence_ms))
+    }
+
+    fn describe_lag(&self) -> Problem {
+        let (state, why) = match self.lag {
+            Some(lag) if lag > MAX_LAG_ENTRIES => {
+                ("is lagging", format!("it responds, but lacks {lag} committed log entries"))
+            }
+            _ => (
+                "does not replicate",
+                "it runs, but takes no log entries, so it cannot help to commit".to_owned(),
+            ),
+        };
+
+        let remedy = "Unless it is catching up after a start, read its log, and check its disk and link.";
+        let cause = Cause::new(&why, remedy, STATUS_COMMAND);
+        Problem::new(
+            problem::MASTER_LAGGING,
+            Subject::master(self.node_id),
+            &format!("({}) {state}", self.api),
+            cause,
+        )
+        .caused_by(HostFault::at_address(&self.api, None))
+    }
+}
