@@ -29,6 +29,7 @@ mod file_ref;
 mod input_file;
 pub(crate) mod job_key;
 mod job_locations;
+pub(crate) mod liveness;
 mod location;
 pub(crate) mod names;
 pub(crate) mod position;

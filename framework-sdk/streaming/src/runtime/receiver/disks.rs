@@ -33,6 +33,7 @@ pub(crate) async fn load_disks(
         roster.restored = roster.disks.iter().map(|disk| disk.id.clone()).collect();
     }
     roster.warning = None;
+    roster.avoided.clear();
     roster.format = FORMAT;
     roster.revision = REVISION;
     roster.generation = generation;
@@ -49,23 +50,15 @@ pub(crate) async fn load_disks(
 
     let mirrored = roster.mirror_of.take();
     if let Some(files) = client.files() {
-        let present = files.read()?.unwrap_or_default();
-        for endpoint in present.iter().filter(|endpoint| is_retired(endpoint)) {
-            files.remove(endpoint)?;
-        }
-
         // The disks move to a new directory once. After that, a missing file means that its disk is retired.
         roster.mirror_of = Some(files.dir.clone());
-        if roster.mirror_of != mirrored {
-            for endpoint in roster.disks.iter().filter(|old| present.iter().all(|new| new.id != old.id)) {
-                files.write(endpoint, disk)?;
-            }
-        }
+        let moved = if roster.mirror_of == mirrored { Vec::new() } else { roster.disks.clone() };
+        let retired = receiver.retired_agents.clone();
+        client.roster().send_replace(roster.clone());
+        client.change_files(move |files| update_files(files, &retired, &moved, disk)).await?;
 
         // A driver that only stops the job runs no registrar, and the next one may have another checkpoint.
-        if let Some(disks) = files.read()? {
-            roster.set_disks(disks);
-        }
+        roster.set_disks(client.known_endpoints());
         roster.disks.truncate(MAX_DISKS);
         store.note(RECEIVERS_KEY, roster.encode()).await?;
     }
@@ -80,13 +73,29 @@ pub(crate) async fn load_disks(
     Ok(())
 }
 
+fn update_files(
+    files: &EndpointFiles,
+    retired_agents: &[String],
+    moved: &[WalEndpoint],
+    disk: Disk,
+) -> Result<(), FileFault> {
+    let present = files.read()?.unwrap_or_default();
+    for endpoint in present.iter().filter(|endpoint| retired_agents.contains(&endpoint.agent)) {
+        files.remove(endpoint)?;
+    }
+    for endpoint in moved.iter().filter(|old| present.iter().all(|new| new.id != old.id)) {
+        files.write(endpoint, disk)?;
+    }
+    Ok(())
+}
+
 /// Returns the disks for the job's register, and so for its savepoints. If they would not fit, it returns none, and a
 /// restore needs the endpoint files.
-pub(crate) fn snapshot_disks(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> {
-    let Input::Received(_) = &job.source.input else { return Ok(Vec::new()) };
-    let endpoints = WalClient::of(job).endpoints()?;
+pub(crate) fn snapshot_disks(job: &Job) -> Vec<WalEndpoint> {
+    let Input::Received(_) = &job.source.input else { return Vec::new() };
+    let endpoints = WalClient::of(job).known_endpoints();
 
-    Ok(if endpoints.len() > MAX_DISKS { Vec::new() } else { strip_processes(job, endpoints) })
+    if endpoints.len() > MAX_DISKS { Vec::new() } else { strip_processes(job, endpoints) }
 }
 
 /// Returns the disks in a job's endpoint files, for a savepoint that lists none.
@@ -137,8 +146,7 @@ impl DiskPlacement {
     /// Returns `None` for a job without receivers.
     pub(crate) fn of(job: &Job) -> Option<Self> {
         let Input::Received(receiver) = &job.source.input else { return None };
-        let client = WalClient::of(job);
-        let disks = client.endpoints().unwrap_or_else(|_| client.roster().borrow().disks.clone());
+        let disks = WalClient::of(job).known_endpoints();
 
         Some(Self::new(disks, receiver.retired_agents.clone(), job.executors.count))
     }

@@ -51,6 +51,14 @@ pub(crate) fn is_agent_probe(status: &v1::TaskStatus) -> bool {
 pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
     let Input::Received(_) = &job.source.input else { return };
     let Some(agent) = status.agent_id.as_ref().map(v1::AgentId::value) else { return };
+
+    WalClient::of(job).custody().lost_agents.send_modify(|lost| {
+        if matches!(status.state(), v1::TaskState::TaskUnreachable | v1::TaskState::TaskUnknown) {
+            lost.insert(agent.to_owned());
+        } else {
+            lost.remove(agent);
+        }
+    });
     if status.state() != v1::TaskState::TaskGoneByOperator {
         return;
     }
@@ -82,18 +90,17 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
 }
 
 /// Removes the endpoint files of gone agents. `stored` must be in the register, so that a crash cannot hide a loss.
-pub(super) fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(), FileFault> {
-    let Some(files) = client.files() else { return Ok(()) };
+pub(super) async fn remove_gone_files(client: &WalClient, stored: &Roster) -> Result<(), FileFault> {
     if stored.gone_agents.is_empty() {
         return Ok(());
     }
 
-    for disk in files.read()?.unwrap_or_default() {
-        if stored.is_gone(&disk) {
-            files.remove(&disk)?;
-        }
-    }
-    Ok(())
+    let stored = stored.clone();
+    let removal = client.change_files(move |files| {
+        let disks = files.read()?.unwrap_or_default();
+        disks.iter().filter(|disk| stored.is_gone(disk)).try_for_each(|disk| files.remove(disk))
+    });
+    removal.await
 }
 
 /// Returns a note for the job's status if disks were retired, until all that they held is known to be on others.

@@ -77,8 +77,15 @@ pub(super) fn router(
     Router::new()
         .route("/records", post(post_records))
         .layer(middleware::from_fn_with_state(state.clone(), admit))
-        .route("/health", get(|| async { "ok\n" }))
+        .route("/health", get(report_health))
         .with_state(state)
+}
+
+async fn report_health(State(state): State<IngestState>) -> Response {
+    match state.wal.check_health() {
+        Ok(()) => "ok\n".into_response(),
+        Err(reason) => unavailable(&reason.to_string()),
+    }
 }
 
 async fn admit(State(state): State<IngestState>, request: Request, next: Next) -> Response {

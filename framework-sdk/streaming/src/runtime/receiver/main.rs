@@ -14,6 +14,7 @@ use tracing::{debug, info, warn};
 
 use super::admission::{Admission, Announcer, follow_roster};
 use super::check::RecordChecker;
+use super::disk_monitor::DiskMonitor;
 use super::supervision::{Component, ComponentError, supervise};
 use super::takeover::{OpenStoreError, open_store, take_over_all};
 use super::wal_server::{self, CurrentWal};
@@ -26,7 +27,6 @@ use crate::storage::job_key::JobKey;
 use crate::storage::register::StoreError;
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::{REVISION, WalEndpoint};
-use crate::storage::wal::store::WalStore;
 
 /// Retry interval while another process holds the port, or the job key is unreadable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ struct ReceiverContext {
     job_name: String,
     receiver: Receiver,
     checker: RecordChecker,
-    store: Arc<WalStore>,
+    disk: Arc<DiskMonitor>,
     client: WalClient,
     current: CurrentWal,
     endpoint: watch::Sender<WalEndpoint>,
@@ -146,7 +146,7 @@ async fn serve(
     };
 
     // The WALs move before the announcement, which removes their old disks from the roster.
-    let known = client.endpoints().map_err(OpenStoreError::Endpoints)?;
+    let known = client.load_endpoints().await.map_err(OpenStoreError::Endpoints)?;
     endpoint.lacks = take_over_all(&store, &endpoint, &known, disk).await?;
 
     let endpoint = watch::Sender::new(endpoint);
@@ -164,7 +164,7 @@ async fn serve(
         job_name: job.name.clone(),
         receiver: receiver.clone(),
         checker: RecordChecker::new(job, disk),
-        store,
+        disk: Arc::new(DiskMonitor::new(store)),
         client: client.clone(),
         current,
         endpoint,
@@ -175,7 +175,8 @@ async fn serve(
 
     tokio::select! {
         never = announcer.run() => match never {},
-        never = scrubber::run(&context.store, &context.endpoint) => match never {},
+        never = Box::pin(context.disk.run(client, receiver.copies)) => match never {},
+        never = scrubber::run(&context.disk.store, &context.endpoint) => match never {},
         reason = supervise_components(&context) => Ok(reason),
     }
 }
@@ -218,8 +219,8 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
     };
     context.endpoint.send_modify(|endpoint| endpoint.address.clone_from(&address));
 
-    let ReceiverContext { store, client, current, receiver, .. } = &context;
-    let router = wal_server::router(store, client, current, address, receiver.max_backlog, context.uses_tls);
+    let ReceiverContext { disk, client, current, receiver, .. } = &context;
+    let router = wal_server::router(disk, client, current, address, receiver.max_backlog, context.uses_tls);
     match server::serve(listener, router, tls, wal_server::LIMITS).await {}
 }
 
@@ -266,7 +267,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
     context.endpoint.send_modify(|endpoint| endpoint.listens = Some(address));
 
     let (writer, wal) = WalWriter::new(
-        &context.store,
+        &context.disk,
         &context.client,
         &context.current,
         context.admission.clone(),

@@ -12,6 +12,7 @@
 //! main.rs        entry point: opens the WAL store and starts the components
 //! wal_writer.rs  WAL writer: many requests share one replica write and one fsync
 //! wal_server.rs  WAL server, for the job's other processes
+//! disk_monitor.rs refuses writes to a broken disk; assessment.rs is the driver's view of all receivers
 //! wal_dir.rs     the WAL directory, and the report of one that is unusable
 //! scrubber.rs    verifies the WALs in the background
 //! takeover.rs    moves in the WALs of the agent's previous directory
@@ -29,9 +30,11 @@
 //! fences the writer: that replica then holds everything that will ever be acknowledged.
 
 mod admission;
+mod assessment;
 mod body;
 mod budget;
 mod check;
+mod disk_monitor;
 mod disks;
 mod gone;
 mod http;

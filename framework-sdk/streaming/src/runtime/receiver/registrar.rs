@@ -19,6 +19,7 @@ use tepui_tls::{ConnectionInfo, server};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use super::assessment::{ReceiverAssessor, ReceiverResponse};
 use super::gone::remove_gone_files;
 use super::wal_server;
 use crate::connectors::source::received::ReplicaKeeper;
@@ -27,6 +28,7 @@ use crate::runtime::environment::listen_for_peers;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
 use crate::storage::wal::custody::VacateReason;
+use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::roster::{MAX_DISKS, RECEIVERS_KEY};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +48,7 @@ pub(crate) async fn run_registrar(
 
     tokio::select! {
         result = serve_announcements(job, &client, own_ip), if client.files().is_none() => result,
-        never = probe_disks(&client) => Ok(never),
+        never = probe_disks(&client, receiver.copies) => Ok(never),
         never = ReplicaKeeper::new(&client, receiver.copies).run() => Ok(never),
         never = publish(&job.name, &client, store) => Ok(never),
     }
@@ -117,17 +119,19 @@ async fn on_announcement(
     Ok(())
 }
 
-async fn probe_disks(client: &WalClient) -> Infallible {
+async fn probe_disks(client: &WalClient, copies: u64) -> Infallible {
+    let mut assessor = ReceiverAssessor::default();
     loop {
         // The engine's scan reports unreadable endpoint files.
         if let Ok(mut disks) = client.load_endpoints().await {
             disks.truncate(MAX_DISKS);
-            let responses = join_all(disks.iter().map(|disk| client.is_live(disk))).await;
-            let live = disks.iter().zip(responses).filter(|(_, is_live)| *is_live);
-            let live = live.map(|(disk, _)| disk.address.clone()).collect();
+            let responses = join_all(disks.iter().map(|disk| probe_receiver(client, disk))).await;
+            let assessment = assessor.assess(&Vec::from_iter(disks.iter().zip(responses)), copies);
 
+            client.custody().faults.send_replace(assessment.faults);
             client.roster().send_modify(|roster| {
-                roster.live = live;
+                roster.live = assessment.live;
+                roster.avoided = assessment.avoided;
                 if roster.mirror_of.is_some() {
                     roster.set_disks(disks);
                 }
@@ -139,7 +143,15 @@ async fn probe_disks(client: &WalClient) -> Infallible {
             !roster.live.is_empty() && roster.live.len() == roster.disks.len()
         };
         let interval = if is_steady { STEADY_PROBE_INTERVAL } else { PROBE_INTERVAL };
-        let _ = timeout(interval, client.wait_for_failed_listing()).await;
+        let _ = timeout(interval, client.wait_for_health_change()).await;
+    }
+}
+
+async fn probe_receiver(client: &WalClient, disk: &WalEndpoint) -> ReceiverResponse {
+    match client.find_health(disk).await {
+        Some(health) => ReceiverResponse::Listed(health),
+        None if client.is_suspect(disk) => ReceiverResponse::Silent,
+        None => ReceiverResponse::Failed,
     }
 }
 
@@ -158,7 +170,7 @@ async fn publish(job: &str, client: &WalClient, store: &impl RegisterStore) -> I
             Ok(()) => {
                 let agents = roster.disks.iter().map(|disk| disk.agent.clone()).collect();
                 client.custody().stored_agents.send_replace(Some(agents));
-                if let Err(error) = remove_gone_files(client, &roster) {
+                if let Err(error) = remove_gone_files(client, &roster).await {
                     warn!(%error, "failed to remove the endpoint file of a gone agent");
                 }
                 drop(rosters.wait_for(|current| *current != roster).await);

@@ -28,8 +28,7 @@ async fn verify_blocks(store: &Arc<WalStore>) -> Infallible {
     loop {
         sleep(PASS_INTERVAL).await;
 
-        let listed = Arc::clone(store);
-        for log in spawn_blocking(move || listed.list()).await.unwrap_or_default() {
+        for log in store.list() {
             for at in (0..log.size).step_by(STEP_BYTES as usize) {
                 let store = Arc::clone(store);
                 let name = log.name.clone();

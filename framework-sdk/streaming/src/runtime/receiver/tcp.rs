@@ -114,8 +114,10 @@ async fn serve_connection(
                 Ok(encoded) => encoded,
                 Err(reason) => return close_with_error(stream, reason, written).await,
             };
-            if records > 0 {
-                write_with_retries(wal, block).await;
+            if records > 0
+                && let Err(reason) = write_with_retries(wal, block).await
+            {
+                return close_with_error(stream, &reason.to_string(), written).await;
             }
 
             // The count is the acknowledgement, so it is sent only after the write.
@@ -173,11 +175,14 @@ async fn close_with_error(mut stream: MaybeTls, reason: &str, written: u64) -> s
 }
 
 /// Retries until the block is persisted. The socket is not read meanwhile, which applies back-pressure to the sender.
-async fn write_with_retries(wal: &WalHandle, block: Vec<u8>) {
+///
+/// # Errors
+/// If the sender must move to another receiver.
+async fn write_with_retries(wal: &WalHandle, block: Vec<u8>) -> Result<(), WriteError> {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
     loop {
         match wal.write(block.clone()).await {
-            Ok(()) => return,
+            result @ (Ok(()) | Err(WriteError::Avoided)) => return result,
             Err(WriteError::ShuttingDown) => std::future::pending().await,
             Err(reason) => debug!(%reason, "write failed; applying back-pressure to the sender"),
         }

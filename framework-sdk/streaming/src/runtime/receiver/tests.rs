@@ -3,6 +3,7 @@
 
 mod admission;
 mod backlog;
+mod broken_disk;
 mod damage;
 mod gaps;
 mod gone;

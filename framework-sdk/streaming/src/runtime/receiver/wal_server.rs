@@ -19,8 +19,10 @@ use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::disk_monitor::DiskMonitor;
 use crate::language::digest::hex_sha256;
-use crate::storage::wal::client::{WalClient, WalProgress};
+use crate::storage::wal::client::{PADDING_HEADER, ServerReport, WalClient, WalProgress};
+use crate::storage::wal::health::{DiskState, ServerHealth};
 use crate::storage::wal::store::{WalStore, WalStoreError};
 use crate::storage::wal::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 
@@ -55,7 +57,7 @@ pub(super) struct CurrentWal {
 
 #[derive(Clone)]
 struct WalServer {
-    store: Arc<WalStore>,
+    disk: Arc<DiskMonitor>,
     client: WalClient,
     current: CurrentWal,
     address: String,
@@ -84,18 +86,18 @@ async fn reserve(budget: &Arc<Semaphore>, bytes: u64) -> Option<OwnedSemaphorePe
 
 /// Builds the router. Every path contains the disk ID, which detects an address that now belongs to another server.
 pub(super) fn router(
-    store: &Arc<WalStore>,
+    disk: &Arc<DiskMonitor>,
     client: &WalClient,
     current: &CurrentWal,
     address: String,
     max_backlog: u64,
     requires_tls: bool,
 ) -> Router {
-    let store = Arc::clone(store);
+    let disk = Arc::clone(disk);
     let client = client.clone();
     let current = current.clone();
     let server = WalServer {
-        store,
+        disk,
         client,
         current,
         address,
@@ -106,12 +108,23 @@ pub(super) fn router(
     };
     Router::new()
         .route("/{id}/logs", get(list))
+        .route("/{id}/probe", post(probe))
         .route("/{id}/progress", get(wait_for_progress))
         .route("/{id}/logs/{log}", get(read).post(append).delete(delete))
         .route("/{id}/logs/{log}/close", post(close))
         .layer(DefaultBodyLimit::max(usize::try_from(MAX_APPEND_BYTES).unwrap_or(usize::MAX)))
         .layer(middleware::from_fn_with_state(server.clone(), authenticate))
+        .layer(middleware::from_fn(repeat_padding))
         .with_state(server)
+}
+
+async fn repeat_padding(request: Request, next: Next) -> Response {
+    let padding = request.headers().get(PADDING_HEADER).cloned();
+    let mut response = next.run(request).await;
+    if let Some(padding) = padding {
+        response.headers_mut().insert(PADDING_HEADER, padding);
+    }
+    response
 }
 
 async fn authenticate(State(server): State<WalServer>, request: Request, next: Next) -> Response {
@@ -122,7 +135,7 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
     }
 
     let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let token = match server.client.token(server.store.id(), &server.address).await {
+    let token = match server.client.token(server.disk.store.id(), &server.address).await {
         Ok(token) => format!("Bearer {token}"),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
@@ -131,7 +144,7 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
         return (StatusCode::UNAUTHORIZED, "missing or invalid job token").into_response();
     }
 
-    if request.uri().path().split('/').nth(1) != Some(server.store.id()) {
+    if request.uri().path().split('/').nth(1) != Some(server.disk.store.id()) {
         return (StatusCode::MISDIRECTED_REQUEST, "this server has a different disk ID").into_response();
     }
 
@@ -146,17 +159,42 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
         .into_response()
 }
 
-async fn list(State(server): State<WalServer>) -> Response {
-    // The store is locked during an fsync, which must not keep this process from responding to pings.
-    let Ok(mut logs) = tokio::task::spawn_blocking(move || server.store.list()).await else {
-        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+#[derive(Deserialize)]
+struct ListQuery {
+    /// Clients of releases do not set it.
+    #[serde(default)]
+    health: bool,
+}
+
+async fn list(State(server): State<WalServer>, Query(query): Query<ListQuery>) -> Response {
+    // A client that does not learn of a write in progress has to wait for it.
+    let wait = |store: &WalStore| {
+        store.wait_for_write();
+        Ok(())
     };
+    if !query.health
+        && let Err(error) = server.disk.write(wait).await
+    {
+        return respond(Err(error));
+    }
+
+    // The health is read first, so that a new WAL shows in at least one of the two.
+    let health = ServerHealth {
+        disk: server.disk.state(),
+        is_adding_wal: server.disk.is_adding_wal(),
+        waits_for: server.client.list_suspects(),
+    };
+    let mut logs = server.disk.store.list();
 
     let current = lock(&server.current.name).clone();
     for log in &mut logs {
-        log.writing = !log.closed && current.as_ref() == Some(&log.name);
+        log.writing = !log.closed && current.as_ref() == Some(&log.name) && health.disk.takes_records();
     }
-    json_response(&logs)
+    if query.health { json_response(&ServerReport { logs, health }) } else { json_response(&logs) }
+}
+
+async fn probe(State(server): State<WalServer>) -> StatusCode {
+    if server.disk.is_prompt().await { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 async fn wait_for_progress(State(server): State<WalServer>, Query(seen): Query<WalProgress>) -> Response {
@@ -180,11 +218,18 @@ async fn read(
 ) -> Response {
     let to = query.to.min(query.from.saturating_add(MAX_READ_BYTES));
     let permit = reserve(&server.read_budget, to.saturating_sub(query.from)).await;
-    blocking(move || {
-        let bytes = server.store.read(&log, query.from, to)?;
+    let read = server.disk.access(move |store| {
+        let bytes = store.read(&log, query.from, to)?;
         Ok(Bytes::from_owner(ChargedBytes { bytes, _permit: permit }))
-    })
-    .await
+    });
+
+    match read.await {
+        // The client must not conclude that the data is lost.
+        Err(WalStoreError::Corrupt { .. }) if server.disk.state() == DiskState::Failed => {
+            (StatusCode::SERVICE_UNAVAILABLE, "this disk has failed").into_response()
+        }
+        result => respond(result),
+    }
 }
 
 #[derive(Deserialize)]
@@ -209,20 +254,23 @@ async fn append(
         return (StatusCode::BAD_REQUEST, "the body does not match its checksum").into_response();
     }
 
-    blocking(move || {
-        let AppendQuery { at, complete, size } = query;
+    let AppendQuery { at, complete, size } = query;
+    let max_backlog = server.max_backlog;
+    let addition = (at == 0 || size.is_some()).then(|| server.disk.announce_addition());
+    let write = server.disk.write(move |store| {
+        let _addition = addition;
         let added = match size {
-            Some(_) if at == 0 && server.store.bytes() >= server.max_backlog * COPY_BACKLOG_FACTOR => {
+            Some(_) if at == 0 && store.bytes() >= max_backlog * COPY_BACKLOG_FACTOR => {
                 Err(WalStoreError::BacklogFull)
             }
-            Some(size) => server.store.copy(&log, at, size, &blocks),
-            None if complete => server.store.complete(&log, at, &blocks),
-            None if server.store.bytes() >= server.max_backlog => Err(WalStoreError::BacklogFull),
-            None => server.store.append(&log, at, &blocks),
+            Some(size) => store.copy(&log, at, size, &blocks),
+            None if complete => store.complete(&log, at, &blocks),
+            None if store.bytes() >= max_backlog => Err(WalStoreError::BacklogFull),
+            None => store.append(&log, at, &blocks),
         };
         added.map(|()| Bytes::new())
-    })
-    .await
+    });
+    respond(write.await)
 }
 
 async fn close(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
@@ -231,14 +279,14 @@ async fn close(State(server): State<WalServer>, Path((_, log)): Path<(String, St
     let _writing =
         if is_current { tokio::time::timeout(WRITE_TIMEOUT, writing.lock()).await.ok() } else { None };
 
-    blocking(move || server.store.close(&log).map(|size| size.to_string().into())).await
+    respond(server.disk.write(move |store| store.close(&log)).await.map(|size| size.to_string().into()))
 }
 
 async fn delete(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
-    blocking(move || server.store.delete(&log).map(|()| Bytes::new())).await
+    respond(server.disk.write(move |store| store.delete(&log)).await.map(|()| Bytes::new()))
 }
 
-async fn blocking(work: impl FnOnce() -> Result<Bytes, WalStoreError> + Send + 'static) -> Response {
+fn respond(result: Result<Bytes, WalStoreError>) -> Response {
     let status = |error: &WalStoreError| match error {
         WalStoreError::NotFound(_) | WalStoreError::Corrupt { .. } => StatusCode::NOT_FOUND,
         WalStoreError::InvalidBlocks(_) => StatusCode::BAD_REQUEST,
@@ -246,12 +294,10 @@ async fn blocking(work: impl FnOnce() -> Result<Bytes, WalStoreError> + Send + '
             StatusCode::CONFLICT
         }
         WalStoreError::BacklogFull | WalStoreError::File(_) => StatusCode::INSUFFICIENT_STORAGE,
+        WalStoreError::Stalled => StatusCode::SERVICE_UNAVAILABLE,
+        WalStoreError::Thread(_) => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(bytes)) => bytes.into_response(),
-        Ok(Err(error)) => (status(&error), error.to_string()).into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-    }
+    result.map_err(|error| (status(&error), error.to_string())).into_response()
 }
 
 pub(super) fn json_response(value: &impl serde::Serialize) -> Response {

@@ -3,7 +3,8 @@
 //!
 //! The replica is written first, so the local disk never has data that the replica lacks. If a replica write fails, the
 //! WAL ends and a new one starts with another available replica. In-flight requests may then be in both WALs; sequence
-//! numbers deduplicate them, if the sender uses any.
+//! numbers deduplicate them, if the sender uses any. So a replica that is merely slow is left only for one that has
+//! proved to be prompt, and between two writes if possible.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,16 +15,18 @@ use futures::future::select_ok;
 use tepui_std_ext::clock::unix_time;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::admission::Admission;
+use super::disk_monitor::DiskMonitor;
 use super::wal_server::CurrentWal;
+use crate::storage::liveness::{TOLERATED_WAIT, hedge, sleep_while_running};
 use crate::storage::wal::MAX_REQUEST_BYTES;
 use crate::storage::wal::client::{WalClient, WalClientError, WalProgress};
 use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::health::PROBE_ROUND;
 use crate::storage::wal::roster::Roster;
-use crate::storage::wal::store::WalStore;
 
 /// Capacity of the queue of requests waiting to be written.
 const QUEUE_CAPACITY: usize = 256;
@@ -39,6 +42,10 @@ const OWN_ZONE_TIMEOUT: Duration = Duration::from_secs(2);
 const OWN_ZONE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much earlier a preferred replica is asked than the next one.
 const PREFERENCE_DELAY: Duration = Duration::from_millis(50);
+/// How long a prompt append shows that the replica works. After that, it is checked before the next one.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(2);
+/// An append gets one more second for this many bytes.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// Why a request was not persisted. It is not acknowledged and may be sent again.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -51,6 +58,11 @@ pub(super) enum WriteError {
     BacklogFull(u64),
     #[error("failed to write to this agent's disk: {0}")]
     Disk(String),
+    #[error("this agent's disk hangs, is slow, is full or has failed; use another receiver")]
+    BrokenDisk,
+    /// Other receivers are known to work.
+    #[error("this host has a broken disk or link; use another receiver")]
+    Avoided,
     #[error("the receiver is shutting down")]
     ShuttingDown,
 }
@@ -61,16 +73,41 @@ struct PendingWrite {
     written: oneshot::Sender<Result<(), WriteError>>,
 }
 
+/// Decides whether the receiver sends its senders elsewhere.
+#[derive(Clone)]
+struct HealthGate {
+    disk: Arc<DiskMonitor>,
+    client: WalClient,
+    endpoint: watch::Receiver<WalEndpoint>,
+}
+
+impl HealthGate {
+    fn check(&self) -> Result<(), WriteError> {
+        if self.client.roster().borrow().avoids(&self.endpoint.borrow()) {
+            return Err(WriteError::Avoided);
+        }
+        if self.disk.state().takes_records() { Ok(()) } else { Err(WriteError::BrokenDisk) }
+    }
+}
+
 /// Handle for submitting requests to the writer.
 #[derive(Clone)]
 pub(super) struct WalHandle {
     entries: mpsc::Sender<PendingWrite>,
     space: Arc<Semaphore>,
+    gate: HealthGate,
 }
 
 impl WalHandle {
+    /// Fails if every write would be refused because of this host.
+    pub(super) fn check_health(&self) -> Result<(), WriteError> {
+        self.gate.check()
+    }
+
     /// Returns once the block is durable on the required number of disks.
     pub(super) async fn write(&self, block: Vec<u8>) -> Result<(), WriteError> {
+        self.check_health()?;
+
         let (written, wait) = oneshot::channel();
         let bytes = u32::try_from(block.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
         let space =
@@ -89,11 +126,14 @@ struct OpenWal {
     name: String,
     size: u64,
     replica: Option<WalEndpoint>,
+    /// When the replica was last prompt.
+    confirmed_at: Instant,
 }
 
 /// The task that writes queued requests.
 pub(super) struct WalWriter {
-    store: Arc<WalStore>,
+    disk: Arc<DiskMonitor>,
+    gate: HealthGate,
     client: WalClient,
     current: CurrentWal,
     admission: watch::Receiver<Admission>,
@@ -108,7 +148,7 @@ pub(super) struct WalWriter {
 
 impl WalWriter {
     pub(super) fn new(
-        store: &Arc<WalStore>,
+        disk: &Arc<DiskMonitor>,
         client: &WalClient,
         current: &CurrentWal,
         admission: watch::Receiver<Admission>,
@@ -117,8 +157,11 @@ impl WalWriter {
         max_backlog: u64,
     ) -> (Self, WalHandle) {
         let (sender, entries) = mpsc::channel(QUEUE_CAPACITY);
+        let gate =
+            HealthGate { disk: Arc::clone(disk), client: client.clone(), endpoint: endpoint.subscribe() };
         let writer = Self {
-            store: Arc::clone(store),
+            disk: Arc::clone(disk),
+            gate: gate.clone(),
             client: client.clone(),
             current: current.clone(),
             admission,
@@ -129,7 +172,7 @@ impl WalWriter {
             log: None,
             last_ms: 0,
         };
-        (writer, WalHandle { entries: sender, space: Arc::new(Semaphore::new(QUEUE_BYTES as usize)) })
+        (writer, WalHandle { entries: sender, space: Arc::new(Semaphore::new(QUEUE_BYTES as usize)), gate })
     }
 
     /// Writes requests until every handle has been dropped.
@@ -174,17 +217,14 @@ impl WalWriter {
         }
 
         let _writing = Arc::clone(&self.current.writing).lock_owned().await;
-        if self.store.is_sealed() {
+        if self.disk.store.is_sealed() {
             return Err(WriteError::ShuttingDown);
         }
 
-        // The store is locked during the fsync of another writer's replica.
-        let store = Arc::clone(&self.store);
-        let name = self.log.as_ref().map(|log| log.name.clone());
-        let inspect = move || (store.bytes(), name.is_some_and(|name| store.is_closed(&name)));
-        let (backlog, is_closed) =
-            tokio::task::spawn_blocking(inspect).await.map_err(|_| WriteError::ShuttingDown)?;
-        if is_closed {
+        self.gate.check().inspect_err(|_| self.end_wal())?;
+
+        let backlog = self.disk.store.bytes();
+        if self.log.as_ref().is_some_and(|log| self.disk.store.is_closed(&log.name)) {
             self.end_wal();
         }
         if backlog >= self.max_backlog {
@@ -194,17 +234,23 @@ impl WalWriter {
         }
 
         let mut failed_replicas = BTreeSet::new();
+        if !Box::pin(self.confirm_replica(&mut failed_replicas)).await {
+            self.end_wal();
+        }
+
         loop {
             if self.log.is_none() {
                 Box::pin(self.start_wal(&failed_replicas)).await?;
             }
-            let Some(log) = &mut self.log else { continue };
+            let Some(mut log) = self.log.take() else { continue };
 
-            match append_replicated(&self.store, &self.client, log, &blocks).await {
+            match Box::pin(self.append(&mut log, &blocks, &failed_replicas)).await {
                 Ok(()) => {
                     let progress = WalProgress { log: log.name.clone(), size: log.size };
                     if log.size >= MAX_WAL_BYTES {
                         self.end_wal();
+                    } else {
+                        self.log = Some(log);
                     }
                     self.current.progress.send_replace(progress);
                     return Ok(());
@@ -228,6 +274,98 @@ impl WalWriter {
         }
     }
 
+    /// Returns whether the open WAL may keep its replica. One that another has beaten is added to `failed`.
+    async fn confirm_replica(&self, failed: &mut BTreeSet<String>) -> bool {
+        let Some(OpenWal { replica: Some(replica), confirmed_at, .. }) = &self.log else { return true };
+        if self.client.roster().borrow().avoids(replica) {
+            return false;
+        }
+        if confirmed_at.elapsed() < CONFIRMATION_LIFETIME {
+            return true;
+        }
+
+        tokio::select! {
+            biased;
+            checked = self.check_replica(replica) => return checked.is_ok(),
+            () = self.wait_for_better(replica, failed, PROBE_ROUND) => {}
+        }
+        failed.insert(replica.address.clone());
+        false
+    }
+
+    async fn check_replica(&self, replica: &WalEndpoint) -> Result<(), WriteError> {
+        match self.client.list(replica).await {
+            Ok(report) if report.health.disk.takes_records() => Ok(()),
+            Ok(_) => Err(WriteError::NoReplica(format!("the disk on {} is broken", replica.describe_host()))),
+            Err(error) => Err(WriteError::NoReplica(error.to_string())),
+        }
+    }
+
+    /// Returns after `delay`, once another disk than `replica` is prompt and in as good a zone.
+    async fn wait_for_better(&self, replica: &WalEndpoint, failed: &BTreeSet<String>, delay: Duration) {
+        sleep_while_running(delay).await;
+
+        let own = self.endpoint.borrow().clone();
+        loop {
+            let mut others = self.client.load_endpoints().await.unwrap_or_default();
+            others.retain(|other| other.id != replica.id && self.is_candidate(other, failed));
+            others.retain(|other| other.is_in_other_zone(&own) || !replica.is_in_other_zone(&own));
+
+            let probes = Vec::from_iter(others.iter().map(|other| self.client.probe_disk(other)));
+            if let Some(Ok(())) = hedge(probes, PROBE_ROUND).await {
+                // A pause of all disks may have just ended.
+                return sleep(PREFERENCE_DELAY).await;
+            }
+            sleep(PROBE_ROUND).await;
+        }
+    }
+
+    fn is_candidate(&self, other: &WalEndpoint, failed: &BTreeSet<String>) -> bool {
+        other.id != self.disk.store.id()
+            && other.sealed.is_none()
+            && !failed.contains(&other.address)
+            && !self.client.roster().borrow().avoids(other)
+    }
+
+    /// Appends to the replica, and then to the local disk.
+    async fn append(
+        &self,
+        log: &mut OpenWal,
+        blocks: &Bytes,
+        failed: &BTreeSet<String>,
+    ) -> Result<(), AppendError> {
+        let at = log.size;
+        let addition = (at == 0).then(|| self.disk.announce_addition());
+
+        if let Some(replica) = &log.replica {
+            let started_at = Instant::now();
+            let limit = TOLERATED_WAIT + Duration::from_secs(blocks.len() as u64 / MIN_BYTES_PER_SECOND);
+            let added = tokio::select! {
+                biased;
+                added = self.client.append(replica, &log.name, at, blocks.clone()) => added,
+                () = self.wait_for_better(replica, failed, limit) => {
+                    Err(WalClientError::Silent { address: replica.address.clone() })
+                }
+            };
+            added.map_err(AppendError::Replica)?;
+
+            if started_at.elapsed() < PROBE_ROUND {
+                log.confirmed_at = Instant::now();
+            }
+        }
+
+        let name = log.name.clone();
+        let own = blocks.clone();
+        let write = self.disk.write(move |store| {
+            let _addition = addition;
+            store.append(&name, at, &own)
+        });
+        write.await.map_err(|error| AppendError::Local(error.to_string()))?;
+
+        log.size += blocks.len() as u64;
+        Ok(())
+    }
+
     /// Starts a WAL, replicated to the first other WAL server that responds, in another zone if possible.
     async fn start_wal(&mut self, failed_replicas: &BTreeSet<String>) -> Result<(), WriteError> {
         let mut replica = None;
@@ -239,11 +377,11 @@ impl WalWriter {
         let now_ms = unix_time().as_millis();
         self.last_ms = now_ms.max(self.last_ms + 1);
         let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
-        let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());
+        let name = format!("{:013}-{}-{other}", self.last_ms, self.disk.store.id());
 
         info!(log = name, "started a new WAL");
         *lock(&self.current.name) = Some(name.clone());
-        self.log = Some(OpenWal { name, size: 0, replica });
+        self.log = Some(OpenWal { name, size: 0, replica, confirmed_at: Instant::now() });
         Ok(())
     }
 
@@ -252,9 +390,7 @@ impl WalWriter {
         let mut others = endpoints.map_err(|error| WriteError::NoReplica(error.to_string()))?;
         let own = self.endpoint.borrow().clone();
         let has_other_zones = others.iter().any(|other| other.is_in_other_zone(&own));
-        others.retain(|other| {
-            other.id != own.id && other.sealed.is_none() && !failed_replicas.contains(&other.address)
-        });
+        others.retain(|other| self.is_candidate(other, failed_replicas));
 
         let (distant, near): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|other| other.is_in_other_zone(&own));
@@ -290,19 +426,16 @@ impl WalWriter {
         }
 
         // Each writer prefers the disk ID after its own, which spreads the replicas.
-        others.sort_by_key(|other| (other.id.as_str() < self.store.id(), other.id.clone()));
+        others.sort_by_key(|other| (other.id.as_str() < self.disk.store.id(), other.id.clone()));
         let mut attempts = Vec::new();
         for (other, rank) in others.into_iter().zip(0u32..) {
             attempts.push(Box::pin(async move {
                 tokio::time::sleep(PREFERENCE_DELAY * rank).await;
-                self.client.list(&other).await.map(|_| other)
+                self.check_replica(&other).await.map(|()| other)
             }));
         }
 
-        match select_ok(attempts).await {
-            Ok((replica, _)) => Ok(replica),
-            Err(error) => Err(WriteError::NoReplica(error.to_string())),
-        }
+        select_ok(attempts).await.map(|(replica, _)| replica)
     }
 
     /// Ends the WAL. The driver repairs and closes its replicas.
@@ -319,27 +452,4 @@ enum AppendError {
     Replica(WalClientError),
     #[error("local disk: {0}")]
     Local(String),
-}
-
-async fn append_replicated(
-    store: &Arc<WalStore>,
-    client: &WalClient,
-    log: &mut OpenWal,
-    blocks: &Bytes,
-) -> Result<(), AppendError> {
-    if let Some(replica) = &log.replica {
-        let added = client.append(replica, &log.name, log.size, blocks.clone()).await;
-        added.map_err(AppendError::Replica)?;
-    }
-
-    let store = Arc::clone(store);
-    let name = log.name.clone();
-    let at = log.size;
-    let own = blocks.clone();
-    let written = tokio::task::spawn_blocking(move || store.append(&name, at, &own)).await;
-    let own = |error: &dyn std::error::Error| AppendError::Local(error.to_string());
-    written.map_err(|error| own(&error))?.map_err(|error| own(&error))?;
-
-    log.size += blocks.len() as u64;
-    Ok(())
 }

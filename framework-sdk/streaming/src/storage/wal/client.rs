@@ -2,34 +2,40 @@
 //!
 //! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_std_ext::sync::lock;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections};
 use tepui_tls::{Alpn, Expect, Tls};
 use tokio::sync::{Notify, OnceCell, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::block::find_corrupt_block;
 use super::custody::WalCustody;
 use super::endpoint::{EndpointFiles, WalEndpoint};
 use super::failure_detector::{CHECK_INTERVAL, RecentListings, Suspects, wait_for_silence};
+use super::health::ServerHealth;
 use super::roster::Roster;
 use crate::language::digest::hex_sha256;
 use crate::language::job::Job;
 use crate::storage::job_key::JobKey;
+use crate::storage::liveness::{CHECK_BYTES, TOLERATED_WAIT, check_within, hedge};
 use crate::storage::{FileFault, StorageLocation};
 
-/// A process that does not respond within this time to a request that needs no disk is frozen.
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a listing may take before it is also requested on another connection.
+const LISTING_HEDGE_DELAY: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than the idle timeout of the server.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Gives a request the size of a liveness check. The server repeats it in its response.
+pub(crate) const PADDING_HEADER: &str = "tepui-padding";
 pub(crate) const ANNOUNCE_PATH: &str = "/tepui/v1/receivers";
 
 /// A receiver's request to be listed.
@@ -50,6 +56,23 @@ pub(crate) struct WalInfo {
     /// The ranges that are known to be corrupt, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) corrupt: Vec<Range<u64>>,
+}
+
+/// The response to a listing.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ServerReport {
+    pub(crate) logs: Vec<WalInfo>,
+    pub(crate) health: ServerHealth,
+}
+
+impl ServerReport {
+    fn decode(body: &[u8]) -> serde_json::Result<Self> {
+        // Servers of releases send only the WALs.
+        if body.starts_with(b"[") {
+            return Ok(Self { logs: serde_json::from_slice(body)?, health: ServerHealth::default() });
+        }
+        serde_json::from_slice(body)
+    }
 }
 
 /// The end of the last write of a receiver. The names of its WALs sort by age, so later progress is greater.
@@ -81,6 +104,8 @@ struct ClientState {
     job: String,
     checkpoint: StorageLocation,
     files: Option<EndpointFiles>,
+    /// The content of those files when they were last read.
+    in_files: Mutex<Option<Vec<WalEndpoint>>>,
     key: OnceCell<JobKey>,
     tls: Tls,
     roster: watch::Sender<Roster>,
@@ -111,6 +136,7 @@ impl WalClient {
             job: job.name.clone(),
             checkpoint: job.checkpoint.location(),
             files,
+            in_files: Mutex::default(),
             key: OnceCell::new(),
             tls,
             roster: watch::Sender::default(),
@@ -181,10 +207,17 @@ impl WalClient {
     pub(crate) fn endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
         // A missing directory may be a missing mount, which does not make the disks disappear.
         let in_files = self.files().map(EndpointFiles::read).transpose()?.flatten();
+        lock(&self.state.in_files).clone_from(&in_files);
         let endpoints = in_files.unwrap_or_else(|| self.roster().borrow().disks.clone());
 
-        self.state.suspects.retain(|address| endpoints.iter().any(|endpoint| endpoint.address == address));
+        self.state.suspects.retain(&endpoints);
         Ok(endpoints)
+    }
+
+    /// Returns the endpoints without any I/O: those in files as they were last read.
+    pub(crate) fn known_endpoints(&self) -> Vec<WalEndpoint> {
+        let in_files = lock(&self.state.in_files).clone();
+        in_files.unwrap_or_else(|| self.roster().borrow().disks.clone())
     }
 
     /// Like [`Self::endpoints`], but a mount that hangs does not stop the runtime's only worker.
@@ -197,16 +230,35 @@ impl WalClient {
         self.state.checkpoint.run_blocking(move |_| client.endpoints()).await
     }
 
+    /// Changes the endpoint files on a blocking thread, if the job has any, and reads them again.
+    pub(crate) async fn change_files(
+        &self,
+        change: impl FnOnce(&EndpointFiles) -> Result<(), FileFault> + Send + 'static,
+    ) -> Result<(), FileFault> {
+        let client = self.clone();
+        let work = move |_: &StorageLocation| -> Result<(), FileFault> {
+            client.files().map(change).transpose()?;
+            client.endpoints().map(drop)
+        };
+        self.state.checkpoint.run_blocking(work).await
+    }
+
     /// Makes requests to a server fail at once, until it responds again.
     pub(crate) async fn suspect(&self, endpoint: &WalEndpoint) {
         let Ok(token) = self.token(&endpoint.id, &endpoint.address).await else { return };
-        let recovery = wait_for_recovery(self.http.clone(), endpoint.clone(), self.url(endpoint, ""), token);
-        self.state.suspects.add(&endpoint.address, recovery);
+        let recovery =
+            wait_for_recovery(self.http.clone(), endpoint.clone(), self.listing_url(endpoint), token);
+        self.state.suspects.add(endpoint, recovery);
     }
 
     /// Returns whether the server has stopped responding without closing its connections.
     pub(crate) fn is_suspect(&self, endpoint: &WalEndpoint) -> bool {
-        self.state.suspects.contains(&endpoint.address)
+        self.state.suspects.contains(endpoint)
+    }
+
+    /// Returns the IDs of the disks whose servers are suspect.
+    pub(crate) fn list_suspects(&self) -> BTreeSet<String> {
+        self.state.suspects.list_disks()
     }
 
     /// Sends an announcement to the driver. The job key must have been loaded.
@@ -220,24 +272,40 @@ impl WalClient {
         exchange(&self.http, &driver, request).await.map(drop)
     }
 
-    pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<Vec<WalInfo>, WalClientError> {
-        let response = self.send(endpoint, self.http.get(self.url(endpoint, ""))).await;
-        let listed = response.and_then(|body| {
-            serde_json::from_slice(&body).map_err(|error| unreachable_error(endpoint, &error))
-        });
+    pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<ServerReport, WalClientError> {
+        let attempts = vec![self.request_listing(endpoint), self.request_listing(endpoint)];
+        let listed = hedge(attempts, LISTING_HEDGE_DELAY).await.expect("there are two attempts");
 
-        self.state.listings.record(endpoint, listed.is_ok(), Instant::now());
+        self.state.listings.record(
+            endpoint,
+            listed.as_ref().ok().map(|report| &report.health),
+            Instant::now(),
+        );
         listed
     }
 
-    /// Returns whether a server lists its WALs. It is asked only if it has not just done so.
-    pub(crate) async fn is_live(&self, endpoint: &WalEndpoint) -> bool {
-        self.state.listings.contains(endpoint, Instant::now()) || self.list(endpoint).await.is_ok()
+    async fn request_listing(&self, endpoint: &WalEndpoint) -> Result<ServerReport, WalClientError> {
+        let body = self.send(endpoint, pad(self.http.get(self.listing_url(endpoint)))).await?;
+        ServerReport::decode(&body).map_err(|error| unreachable_error(endpoint, &error))
     }
 
-    /// Returns once a server that was live has failed to list its WALs.
-    pub(crate) async fn wait_for_failed_listing(&self) {
-        self.state.listings.failure.notified().await;
+    /// Returns the health of a server that lists its WALs. It is asked only if it has not just done so.
+    pub(crate) async fn find_health(&self, endpoint: &WalEndpoint) -> Option<ServerHealth> {
+        match self.state.listings.find(endpoint, Instant::now()) {
+            Some(health) => Some(health),
+            None => self.list(endpoint).await.ok().map(|report| report.health),
+        }
+    }
+
+    /// Returns once a server that was live has failed to list its WALs, or its disk has changed its state.
+    pub(crate) async fn wait_for_health_change(&self) {
+        self.state.listings.change.notified().await;
+    }
+
+    /// Succeeds if the server makes a small write durable promptly. Servers of releases respond with status 404.
+    pub(crate) async fn probe_disk(&self, endpoint: &WalEndpoint) -> Result<(), WalClientError> {
+        let request = self.http.post(format!("{}/{}/probe", origin(endpoint), endpoint.id));
+        self.send(endpoint, pad(request)).await.map(drop)
     }
 
     /// Returns a receiver's progress once it is beyond `seen`, or after some seconds. Servers of releases respond with
@@ -326,6 +394,10 @@ impl WalClient {
         self.send(endpoint, self.http.delete(self.url(endpoint, log))).await.map(drop)
     }
 
+    fn listing_url(&self, endpoint: &WalEndpoint) -> String {
+        format!("{}?health=true", self.url(endpoint, ""))
+    }
+
     fn url(&self, endpoint: &WalEndpoint, log: &str) -> String {
         let base = format!("{}/{}/logs", origin(endpoint), endpoint.id);
         if log.is_empty() { base } else { format!("{base}/{log}") }
@@ -365,7 +437,7 @@ async fn exchange(
     let frozen = async {
         sleep(CHECK_INTERVAL).await;
         // Any status will do, so the servers of every release respond.
-        while timeout(PING_TIMEOUT, http.head(origin(endpoint)).send()).await.is_ok() {
+        while check_within(TOLERATED_WAIT, pad(http.head(origin(endpoint))).send()).await.is_some() {
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -377,6 +449,10 @@ async fn exchange(
         () = frozen => return Err(silent()),
     };
     check_response(endpoint, response)
+}
+
+fn pad(request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
+    request.header(PADDING_HEADER, "0".repeat(CHECK_BYTES))
 }
 
 async fn receive(request: reqwest::RequestBuilder) -> reqwest::Result<(reqwest::StatusCode, Bytes)> {
@@ -402,7 +478,7 @@ fn check_response(
 
 /// Only a listing ends a suspicion. An error does not: the kernel reports a dead neighbor as unreachable at intervals.
 async fn wait_for_recovery(http: reqwest::Client, endpoint: WalEndpoint, list_url: String, token: String) {
-    while exchange(&http, &endpoint, http.get(&list_url).bearer_auth(&token)).await.is_err() {
+    while exchange(&http, &endpoint, pad(http.get(&list_url)).bearer_auth(&token)).await.is_err() {
         sleep(CHECK_INTERVAL).await;
     }
 }

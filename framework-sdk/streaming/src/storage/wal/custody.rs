@@ -8,6 +8,9 @@ use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::endpoint::WalEndpoint;
+use super::health::ReceiverFault;
+
 /// The masters repeat a notice while it applies, and do not report its end.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -28,6 +31,10 @@ pub(crate) struct WalCustody {
     pub(crate) stored_agents: watch::Sender<Option<BTreeSet<String>>>,
     /// Vacated agents whose receivers cannot seal their disks, and whose WALs have been copied.
     pub(crate) copied_agents: watch::Sender<BTreeSet<String>>,
+    /// The receivers that respond, but cannot do their work.
+    pub(crate) faults: watch::Sender<Vec<(WalEndpoint, ReceiverFault)>>,
+    /// The agents that the masters report as unreachable.
+    pub(crate) lost_agents: watch::Sender<BTreeSet<String>>,
     /// Wakes the keeper.
     pub(crate) notice_received: Notify,
     notices: Mutex<BTreeMap<String, (VacateReason, Instant)>>,
@@ -45,6 +52,10 @@ impl WalCustody {
     pub(crate) fn claim(&self, log: &str) -> Option<WalClaim<'_>> {
         let is_new = lock(&self.claimed).insert(log.to_owned());
         is_new.then(|| WalClaim { custody: self, log: log.to_owned() })
+    }
+
+    pub(crate) fn describe_faults(&self) -> Vec<String> {
+        self.faults.borrow().iter().map(|(disk, fault)| fault.describe(disk)).collect()
     }
 
     pub(crate) fn record_notice(&self, agent: &str, reason: VacateReason, now: Instant) {

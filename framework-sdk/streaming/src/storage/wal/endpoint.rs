@@ -95,6 +95,14 @@ impl WalEndpoint {
         self.agent == agent || (address.is_some() && self.agent_address == address)
     }
 
+    /// Names the disk's host and agent, for messages.
+    pub(crate) fn describe_host(&self) -> String {
+        match self.address.parse::<SocketAddr>().ok().or(self.agent_address) {
+            Some(address) => format!("{} (agent {})", address.ip(), self.agent),
+            None => format!("agent {}", self.agent),
+        }
+    }
+
     /// Returns the address at which senders on other hosts reach the receiver.
     pub(crate) fn sender_address(&self) -> Option<SocketAddr> {
         let mut address: SocketAddr = self.listens.as_ref()?.parse().ok()?;

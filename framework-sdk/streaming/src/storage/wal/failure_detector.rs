@@ -3,8 +3,8 @@
 //! While a request is pending, the client opens further connections. The kernel of a busy host accepts them, and a host
 //! without power does not. Requests to a suspect server fail at once, until a probe in the background gets a response.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::select_ok;
@@ -12,9 +12,11 @@ use tepui_std_ext::sync::lock;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::endpoint::WalEndpoint;
+use super::health::ServerHealth;
+use crate::storage::liveness::check_within;
 
 /// Time before the first check of a pending request, and between checks.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,58 +40,85 @@ pub(super) async fn wait_for_silence(address: &str) {
                 TcpStream::connect(address).await
             })
         });
-        if !matches!(timeout(SILENCE_TIMEOUT, select_ok(attempts)).await, Ok(Ok(_))) {
+        if !matches!(check_within(SILENCE_TIMEOUT, select_ok(attempts)).await, Some(Ok(_))) {
             return;
         }
     }
 }
 
-/// The suspect servers by address, each with the task that probes it.
+/// Identifies a server's process. Its successor may have the same disk and address.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServerKey {
+    disk: String,
+    address: String,
+    task: Option<String>,
+}
+
+impl ServerKey {
+    fn of(endpoint: &WalEndpoint) -> Self {
+        Self { disk: endpoint.id.clone(), address: endpoint.address.clone(), task: endpoint.task.clone() }
+    }
+}
+
+/// The suspect servers, each with the task that probes it.
 #[derive(Default)]
-pub(super) struct Suspects(Mutex<BTreeMap<String, JoinSet<()>>>);
+pub(super) struct Suspects(Mutex<BTreeMap<ServerKey, JoinSet<()>>>);
 
 impl Suspects {
     /// Suspects a server until `recovery` completes.
-    pub(super) fn add(&self, address: &str, recovery: impl Future<Output = ()> + Send + 'static) {
-        lock(&self.0).entry(address.to_owned()).or_insert_with(|| JoinSet::from_iter([recovery]));
+    pub(super) fn add(&self, endpoint: &WalEndpoint, recovery: impl Future<Output = ()> + Send + 'static) {
+        self.current().entry(ServerKey::of(endpoint)).or_insert_with(|| JoinSet::from_iter([recovery]));
     }
 
-    pub(super) fn contains(&self, address: &str) -> bool {
+    pub(super) fn contains(&self, endpoint: &WalEndpoint) -> bool {
+        self.current().contains_key(&ServerKey::of(endpoint))
+    }
+
+    pub(super) fn list_disks(&self) -> BTreeSet<String> {
+        self.current().keys().map(|key| key.disk.clone()).collect()
+    }
+
+    /// Stops probing the servers that are no longer among `endpoints`.
+    pub(super) fn retain(&self, endpoints: &[WalEndpoint]) {
+        lock(&self.0).retain(|key, _| endpoints.iter().any(|endpoint| ServerKey::of(endpoint) == *key));
+    }
+
+    fn current(&self) -> MutexGuard<'_, BTreeMap<ServerKey, JoinSet<()>>> {
         let mut suspects = lock(&self.0);
         suspects.retain(|_, probe| probe.try_join_next().is_none());
-        suspects.contains_key(address)
-    }
-
-    /// Stops probing the addresses that are no longer in use.
-    pub(super) fn retain(&self, is_used: impl Fn(&str) -> bool) {
-        lock(&self.0).retain(|address, _| is_used(address));
+        suspects
     }
 }
 
 /// The servers that have recently listed their WALs, which therefore need no probe.
 #[derive(Default)]
 pub(super) struct RecentListings {
-    /// By disk ID and address.
-    listed_at: Mutex<BTreeMap<(String, String), Instant>>,
-    /// Notified when one of these servers fails to list its WALs.
-    pub(super) failure: Notify,
+    listed: Mutex<BTreeMap<ServerKey, (Instant, ServerHealth)>>,
+    /// Notified when one of these servers fails to list its WALs, or reports another state of its disk.
+    pub(super) change: Notify,
 }
 
 impl RecentListings {
-    pub(super) fn record(&self, endpoint: &WalEndpoint, has_succeeded: bool, now: Instant) {
-        let key = (endpoint.id.clone(), endpoint.address.clone());
-        let mut listed_at = lock(&self.listed_at);
-        if has_succeeded {
-            listed_at.retain(|_, at| now < *at + LISTING_LIFETIME);
-            listed_at.insert(key, now);
-        } else if listed_at.remove(&key).is_some() {
-            self.failure.notify_one();
+    /// Records a listing, which has no `health` if it has failed.
+    pub(super) fn record(&self, endpoint: &WalEndpoint, health: Option<&ServerHealth>, now: Instant) {
+        let key = ServerKey::of(endpoint);
+        let mut listed = lock(&self.listed);
+        if let Some((_, previous)) = listed.remove(&key)
+            && health.is_none_or(|health| health.disk != previous.disk)
+        {
+            self.change.notify_one();
+        }
+
+        if let Some(health) = health {
+            listed.retain(|_, (at, _)| now < *at + LISTING_LIFETIME);
+            listed.insert(key, (now, health.clone()));
         }
     }
 
-    pub(super) fn contains(&self, endpoint: &WalEndpoint, now: Instant) -> bool {
-        let key = (endpoint.id.clone(), endpoint.address.clone());
-        lock(&self.listed_at).get(&key).is_some_and(|at| now < *at + LISTING_LIFETIME)
+    pub(super) fn find(&self, endpoint: &WalEndpoint, now: Instant) -> Option<ServerHealth> {
+        let listed = lock(&self.listed);
+        let (at, health) = listed.get(&ServerKey::of(endpoint))?;
+        (now < *at + LISTING_LIFETIME).then(|| health.clone())
     }
 }
 
@@ -105,14 +134,14 @@ mod tests {
             |id: &str| WalEndpoint { id: id.to_owned(), address: "a:1".to_owned(), ..WalEndpoint::default() };
         let listings = RecentListings::default();
         let now = Instant::now();
-        listings.record(&disk("new"), true, now);
-        listings.record(&disk("old"), false, now);
-        assert_eq!(["new", "old"].map(|id| listings.contains(&disk(id), now)), [true, false]);
-        assert!(!listings.contains(&disk("new"), now + LISTING_LIFETIME));
-        assert_eq!(listings.failure.notified().now_or_never(), None);
+        listings.record(&disk("new"), Some(&ServerHealth::default()), now);
+        listings.record(&disk("old"), None, now);
+        assert_eq!(["new", "old"].map(|id| listings.find(&disk(id), now).is_some()), [true, false]);
+        assert!(listings.find(&disk("new"), now + LISTING_LIFETIME).is_none());
+        assert_eq!(listings.change.notified().now_or_never(), None);
 
-        listings.record(&disk("new"), false, now);
-        assert!(!listings.contains(&disk("new"), now));
-        assert_eq!(listings.failure.notified().now_or_never(), Some(()));
+        listings.record(&disk("new"), None, now);
+        assert!(listings.find(&disk("new"), now).is_none());
+        assert_eq!(listings.change.notified().now_or_never(), Some(()));
     }
 }

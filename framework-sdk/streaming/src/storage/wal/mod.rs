@@ -5,6 +5,7 @@
 //! store.rs      WAL store: the WALs on one disk; file.rs is one of them, with verified reads
 //! size_mark.rs  the minimum size of a WAL, which reveals its truncation
 //! client.rs     client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
+//! health.rs     what a server reports about itself, and when its disk counts as broken
 //! endpoint.rs   the record of a disk; roster.rs is the register that lists them
 //! custody.rs    what the parts of a driver share about its WALs
 //! ```
@@ -15,6 +16,7 @@ pub(crate) mod custody;
 pub(crate) mod endpoint;
 mod failure_detector;
 mod file;
+pub(crate) mod health;
 pub(crate) mod roster;
 mod size_mark;
 pub(crate) mod store;

@@ -56,6 +56,9 @@ pub(crate) struct Roster {
     /// IDs of the disks that come from a backup and have not responded since. A backup promises none of their records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) restored: BTreeSet<String>,
+    /// Addresses of the WAL servers that get no records, because they are broken or silent and enough others are not.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) avoided: BTreeSet<String>,
     /// What the replica keeper cannot fix. The masters read it, because a stalled job does not update its status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) warning: Option<String>,
@@ -218,6 +221,12 @@ impl Roster {
         self.disks.contains(endpoint) || (self.revision == 0 && self.disks.contains(&endpoint.to_legacy()))
     }
 
+    /// Returns whether this receiver must get no records. A successor at the same address may.
+    pub(crate) fn avoids(&self, endpoint: &WalEndpoint) -> bool {
+        self.avoided.contains(&endpoint.address)
+            && self.disks.iter().any(|disk| disk.id == endpoint.id && disk.task == endpoint.task)
+    }
+
     /// Returns whether the disk's agent is marked gone. A receiver that still responds is read until it exits.
     pub(crate) fn is_gone(&self, disk: &WalEndpoint) -> bool {
         self.gone_agents.contains(&disk.agent) && !self.live.contains(&disk.address)
@@ -233,7 +242,7 @@ impl Roster {
 
     fn live_receivers(&self) -> impl Iterator<Item = (&WalEndpoint, SocketAddr)> {
         let live = self.disks.iter().filter(|disk| self.live.contains(&disk.address));
-        let staying = live.filter(|disk| self.find_departure(&disk.id).is_none());
+        let staying = live.filter(|disk| self.find_departure(&disk.id).is_none() && !self.avoids(disk));
         staying.filter_map(|disk| Some((disk, disk.sender_address()?)))
     }
 }

@@ -9,7 +9,7 @@
 //!             <log>.part       copy from another disk in progress; ignored until complete
 //! ```
 //!
-//! Every read and every copy verifies the checksums of its blocks.
+//! Every read and every copy verifies the checksums of its blocks. Listings and reads never wait for a write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -29,6 +29,11 @@ use super::file::{WalFile, read_window};
 use super::size_mark::{self, CLOSED_SUFFIX, OPEN_SUFFIX};
 use crate::storage::{Disk, FileFault, is_plain_name, remove_if_present};
 
+/// Like an unfinished copy, it is removed when the store is opened.
+const PROBE_FILE: &str = "probe.part";
+/// Too large to fit beside a file's metadata on a full disk.
+const PROBE_BYTES: usize = 8 << 10;
+
 /// A failed WAL operation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WalStoreError {
@@ -46,8 +51,12 @@ pub(crate) enum WalStoreError {
     Sealed,
     #[error("the backlog on this disk has reached `source.max_backlog`")]
     BacklogFull,
+    #[error("this disk hangs or is slow")]
+    Stalled,
     #[error(transparent)]
     File(#[from] FileFault),
+    #[error(transparent)]
+    Thread(#[from] tokio::task::JoinError),
 }
 
 /// All WALs of one job on one disk.
@@ -58,10 +67,13 @@ pub(crate) struct WalStore {
     /// The directory had no valid `id` file when it was opened.
     has_new_id: bool,
     disk: Disk,
+    /// Never held during a write.
     logs: Mutex<BTreeMap<String, WalFile>>,
-    /// Held while a `.part` file is written, which must not delay appends. It is taken before `logs`.
+    /// Held while a WAL is created, changed or deleted. It is taken before `logs`.
+    writing: Mutex<()>,
+    /// Held while a `.part` file is written, which must not delay appends. It is taken before `writing`.
     copying: Mutex<()>,
-    /// Changes only while `logs` is locked.
+    /// Changes only while `writing` is held.
     is_sealed: AtomicBool,
     /// Dropping it releases the lock.
     dir_lock: Mutex<Flock<File>>,
@@ -104,6 +116,7 @@ impl WalStore {
             has_new_id,
             disk,
             logs: Mutex::new(logs),
+            writing: Mutex::default(),
             copying: Mutex::default(),
             is_sealed: AtomicBool::default(),
             dir_lock: Mutex::new(dir_lock),
@@ -134,9 +147,31 @@ impl WalStore {
         lock(&self.logs).iter().map(describe).collect()
     }
 
+    /// Waits for the write in progress. Blocking.
+    pub(crate) fn wait_for_write(&self) {
+        drop(lock(&self.writing));
+    }
+
+    /// Takes the steps of an append, and leaves nothing behind. Blocking.
+    pub(crate) fn probe(&self) -> Result<(), FileFault> {
+        self.wait_for_write();
+
+        let path = self.dir.join(PROBE_FILE);
+        let file = File::create(&path).map_err(FileFault::io("create", &path))?;
+        remove_if_present(&path)?;
+
+        let written = file.write_all_at(&[1; PROBE_BYTES], 0).and_then(|()| self.disk.sync_file(&file));
+        written.map_err(FileFault::io("write", &path))
+    }
+
+    /// Reads or changes the entry of a WAL. `access` must not write to the disk.
+    fn with_log<T>(&self, name: &str, access: impl FnOnce(&mut WalFile) -> T) -> Result<T, WalStoreError> {
+        lock(&self.logs).get_mut(name).map(access).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))
+    }
+
     /// Makes the store refuse appends and copies, or accept them again. Waits for an append in progress.
     pub(crate) fn set_sealed(&self, is_sealed: bool) {
-        let _logs = lock(&self.logs);
+        let _writing = lock(&self.writing);
         self.is_sealed.store(is_sealed, Ordering::Relaxed);
     }
 
@@ -158,37 +193,36 @@ impl WalStore {
     /// # Errors
     /// If the WAL is closed or its size is not `at`. Nothing is appended in that case.
     pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), WalStoreError> {
-        let mut logs = lock(&self.logs);
+        let _writing = lock(&self.writing);
         if self.is_sealed() {
             return Err(WalStoreError::Sealed);
         }
 
         let path = self.path(name)?;
-        if at == 0 && !logs.contains_key(name) {
+        if at == 0 && !lock(&self.logs).contains_key(name) {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).open(&path);
             let file = file.map_err(FileFault::io("create", &path))?;
             self.disk.sync_dir(&self.dir)?;
-            logs.insert(name.to_owned(), WalFile::empty(file));
+            lock(&self.logs).insert(name.to_owned(), WalFile::empty(file));
         }
 
-        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-        if log.closed || log.is_removed() {
+        let size = self.with_log(name, |log| log.size)?;
+        if self.is_closed(name) {
             return Err(WalStoreError::Closed(name.to_owned()));
         }
-        if log.size != at {
-            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
+        if size != at {
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: size, expected: at });
         }
-        self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &path))?;
+        self.write_blocks(name, at, blocks, false)?;
 
         // The blocks are durable, so a failure here must not make their sender repeat them.
-        if log.size_mark.is_none() {
-            log.size_mark = File::create(self.dir.join(format!("{name}{OPEN_SUFFIX}"))).ok();
+        let mark = self.with_log(name, |log| log.size_mark.take())?;
+        let mark = mark.or_else(|| File::create(self.dir.join(format!("{name}{OPEN_SUFFIX}"))).ok());
+        if let Some(mark) = &mark {
+            size_mark::write(mark, at + blocks.len() as u64);
         }
-        if let Some(mark) = &log.size_mark {
-            size_mark::write(mark, log.size);
-        }
-        Ok(())
+        self.with_log(name, |log| log.size_mark = mark)
     }
 
     /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
@@ -237,10 +271,12 @@ impl WalStore {
 
     /// Writes the WALs whose files have been removed again, from their open descriptors, and their directory too.
     pub(crate) fn restore_removed(&self) -> Result<(), WalStoreError> {
+        let writing = lock(&self.writing);
         let logs = lock(&self.logs);
         let removed =
             Vec::from_iter(logs.iter().filter(|(_, log)| log.is_removed()).map(|(name, _)| name.clone()));
         drop(logs);
+        drop(writing);
 
         // Without a removed file, a missing directory may be a missing mount.
         if !removed.is_empty() && read_id(&self.dir)?.is_none() {
@@ -276,25 +312,27 @@ impl WalStore {
 
     /// Makes a synced copy the replica of its WAL.
     fn install(&self, name: &str, part: &Path, mut copy: WalFile) -> Result<(), WalStoreError> {
-        let mut logs = lock(&self.logs);
+        let _writing = lock(&self.writing);
         if self.is_sealed() {
             return Err(WalStoreError::Sealed);
         }
 
         // The copy is marked closed before it gets its name, so a crash leaves no writable replica.
-        self.mark_closed(name, logs.get(name).map_or(0, |log| log.size))?;
+        let old_size = self.with_log(name, |log| log.size).unwrap_or(0);
+        self.mark_closed(name, old_size)?;
         copy.closed = true;
 
         // A stale driver's copy must not shorten a replica.
-        if let Some(longer) = logs.get_mut(name).filter(|log| log.size > copy.size) {
-            longer.closed = true;
+        if old_size > copy.size {
+            self.with_log(name, |log| log.closed = true)?;
             return Ok(remove_if_present(part)?);
         }
 
         fs::rename(part, self.path(name)?).map_err(FileFault::io("rename", part))?;
         self.disk.sync_dir(&self.dir)?;
         let size = copy.size;
-        logs.insert(name.to_owned(), copy);
+        // Closing a removed file writes to the disk, so that happens after the lock is released.
+        let _replaced = lock(&self.logs).insert(name.to_owned(), copy);
         Ok(self.mark_closed(name, size)?)
     }
 
@@ -308,28 +346,42 @@ impl WalStore {
         }
         self.close(name)?;
 
-        let mut logs = lock(&self.logs);
-        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-        if log.size != at && !log.corrupt.iter().any(|range| range.contains(&at)) {
-            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
+        let _writing = lock(&self.writing);
+        let size = self.with_log(name, |log| log.size)?;
+        let is_corrupt = self.with_log(name, |log| log.corrupt.iter().any(|range| range.contains(&at)))?;
+        if size != at && !is_corrupt {
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: size, expected: at });
         }
 
-        self.write_blocks(log, at, blocks).map_err(FileFault::io("write", &self.path(name)?))?;
-        log.record_verification(&(at..at + blocks.len() as u64), &[]);
-        Ok(())
+        self.write_blocks(name, at, blocks, true)?;
+        self.with_log(name, |log| log.record_verification(&(at..at + blocks.len() as u64), &[]))
     }
 
-    fn write_blocks(&self, log: &mut WalFile, at: u64, blocks: &[u8]) -> io::Result<()> {
-        let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
-        if written.is_ok() {
-            // The size grows only after the fsync, because the driver takes it for durable.
-            log.add_boundary(at + blocks.len() as u64);
-        } else {
+    /// The caller must hold `writing`. Only a repair may change a closed WAL.
+    fn write_blocks(&self, name: &str, at: u64, blocks: &[u8], is_repair: bool) -> Result<(), WalStoreError> {
+        let path = self.path(name)?;
+        let file = self.with_log(name, |log| Arc::clone(&log.file))?;
+        let written = file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&file));
+
+        let result = self.with_log(name, |log| match written {
+            // A read has found a corrupt block meanwhile, and the driver may have taken the size for final.
+            Ok(()) if log.closed && !is_repair => Err(WalStoreError::Closed(name.to_owned())),
+            Ok(()) => {
+                // The size grows only after the fsync, because the driver takes it for durable.
+                log.add_boundary(at + blocks.len() as u64);
+                Ok(())
+            }
+            Err(error) => {
+                log.closed = true;
+                Err(FileFault::io("write", &path)(error).into())
+            }
+        })?;
+
+        if result.is_err() {
             // It is unknown how much reached the disk, so end the WAL before this write.
-            log.closed = true;
-            drop(log.file.set_len(log.size));
+            drop(file.set_len(self.with_log(name, |log| log.size)?));
         }
-        written
+        result
     }
 
     /// Returns bytes `from` to `to` of a WAL, or fewer if it is shorter or a corrupt block follows.
@@ -371,14 +423,16 @@ impl WalStore {
     /// # Errors
     /// If the WAL does not exist here, or the `.closed` file cannot be written.
     pub(crate) fn close(&self, name: &str) -> Result<u64, WalStoreError> {
-        let mut logs = lock(&self.logs);
-        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
-        if !log.closed {
-            self.mark_closed(name, log.size)?;
-            log.closed = true;
-            log.size_mark = None;
+        let _writing = lock(&self.writing);
+        let size = self.with_log(name, |log| log.size)?;
+        if !self.with_log(name, |log| log.closed)? {
+            self.mark_closed(name, size)?;
+            self.with_log(name, |log| {
+                log.closed = true;
+                log.size_mark.take()
+            })?;
         }
-        Ok(log.size)
+        Ok(size)
     }
 
     fn mark_closed(&self, name: &str, size: u64) -> Result<(), FileFault> {
@@ -397,15 +451,25 @@ impl WalStore {
         let path = self.path(name)?;
         // A WAL that is being written again must not return after its deletion.
         let _copying = lock(&self.copying);
-        let mut logs = lock(&self.logs);
-        if logs.remove(name).is_some() {
-            // A marker with a size would make the WAL look lost.
-            remove_if_present(&self.dir.join(format!("{name}{OPEN_SUFFIX}")))?;
-            drop(self.mark_closed(name, 0));
-            // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
-            remove_if_present(&path)?;
-            remove_if_present(&self.dir.join(format!("{name}{CLOSED_SUFFIX}")))?;
+        let _writing = lock(&self.writing);
+        if self.with_log(name, |log| log.closed = true).is_err() {
+            return Ok(());
         }
+
+        // A marker with a size would make the WAL look lost.
+        remove_if_present(&self.dir.join(format!("{name}{OPEN_SUFFIX}")))?;
+        drop(self.mark_closed(name, 0));
+        // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
+        remove_if_present(&path)?;
+        remove_if_present(&self.dir.join(format!("{name}{CLOSED_SUFFIX}")))?;
+
+        // The driver forgets a WAL that is no longer listed, and would read it again if it returned after a reboot.
+        if let Err(error) = self.disk.sync_dir(&self.dir)
+            && !error.is_absent()
+        {
+            return Err(error.into());
+        }
+        let _deleted = lock(&self.logs).remove(name);
         Ok(())
     }
 
@@ -579,6 +643,21 @@ mod tests {
             check();
             fs::write(&path, &intact).unwrap();
         }
+    }
+
+    #[test]
+    fn a_wal_is_listed_until_its_deletion_is_durable() {
+        let root = tempfile::tempdir().unwrap();
+        let mut store = open(&root.path().join("job"));
+        store.append("x", 0, &block::encode(None, b"a").unwrap().0).unwrap();
+
+        store.disk = Disk::failing_to_sync("job");
+        assert!(store.delete("x").is_err());
+        assert_eq!(store.list().len(), 1);
+
+        store.disk = Disk::VOLATILE;
+        store.delete("x").unwrap();
+        assert_eq!(store.list(), []);
     }
 
     #[test]

@@ -69,12 +69,36 @@ pub(super) fn update_redundant(roster: &mut Roster, listing: &WalListing, copies
 /// Returns whether the reachable disks have every WAL, each with all its replicas.
 fn has_all_replicas(roster: &Roster, listing: &WalListing, copies: u64) -> bool {
     let absent = roster.absent.iter().map(|absent| &absent.disk);
-    let is_restored =
-        |replicas: &WalReplicas| replicas.is_being_written() || replicas.is_safe_on(&listing.reachable);
+    let writable = listing.list_writable();
+    let is_restored = |replicas: &WalReplicas| replicas.is_being_written() || replicas.is_safe_on(&writable);
 
     !listing.reachable.is_empty()
         && !roster.may_hold_all_copies(absent.chain(&listing.unreachable), copies)
         && listing.wals.values().all(is_restored)
+}
+
+/// Describes the disks that hold the job up. A host that only the driver does not reach still has its records.
+pub(super) fn describe_unreachable(
+    disks: &[WalEndpoint],
+    lost_agents: &BTreeSet<String>,
+    holds_watermark: bool,
+) -> String {
+    let hosts = Vec::from_iter(disks.iter().map(WalEndpoint::describe_host)).join(", ");
+    let windows = if holds_watermark { "; no window closes until they return" } else { "" };
+    let mut text = format!(
+        "the WALs on these agents are unreachable: {hosts}{windows}; restore those hosts, or their links and ports"
+    );
+
+    let lost = Vec::from_iter(
+        disks.iter().map(|disk| disk.agent.as_str()).filter(|agent| lost_agents.contains(*agent)),
+    );
+    if !lost.is_empty() {
+        text.push_str(&format!(
+            "; only if the disk of agent {} is lost for good, list it in `source.retired_agents` or mark it gone",
+            lost.join(" or ")
+        ));
+    }
+    text
 }
 
 /// Returns a warning if acknowledged records may have been only on absent disks.

@@ -7,7 +7,7 @@ use tracing::debug;
 
 use super::replication::WalReplicas;
 use crate::storage::FileFault;
-use crate::storage::wal::client::WalClient;
+use crate::storage::wal::client::{ServerReport, WalClient};
 use crate::storage::wal::endpoint::WalEndpoint;
 
 /// The WALs found, and the reachable and unreachable servers.
@@ -16,6 +16,22 @@ pub(super) struct WalListing {
     pub(super) wals: BTreeMap<String, WalReplicas>,
     pub(super) reachable: Vec<WalEndpoint>,
     pub(super) unreachable: Vec<WalEndpoint>,
+    /// Those of the reachable servers whose disks take no records.
+    pub(super) broken: Vec<WalEndpoint>,
+    /// A server may be about to have a WAL that it has not listed.
+    pub(super) is_adding_wal: bool,
+}
+
+impl WalListing {
+    /// Returns the servers that can take a replica.
+    pub(super) fn list_writable(&self) -> Vec<WalEndpoint> {
+        self.reachable.iter().filter(|disk| !self.broken.contains(disk)).cloned().collect()
+    }
+
+    /// Returns whether data that was not found is really lost. A broken disk may have it again after a repair.
+    pub(super) fn is_conclusive(&self) -> bool {
+        self.unreachable.is_empty() && self.broken.is_empty()
+    }
 }
 
 /// Queries the server of every disk. The client does not wait for those that it suspects.
@@ -23,7 +39,7 @@ pub(super) struct WalListing {
 /// # Errors
 /// If the endpoint files cannot be read.
 pub(super) async fn list_wals(client: &WalClient) -> Result<WalListing, FileFault> {
-    Ok(list_wals_on(client, client.endpoints()?).await)
+    Ok(list_wals_on(client, client.load_endpoints().await?).await)
 }
 
 pub(super) async fn list_wals_on(client: &WalClient, endpoints: Vec<WalEndpoint>) -> WalListing {
@@ -32,7 +48,12 @@ pub(super) async fn list_wals_on(client: &WalClient, endpoints: Vec<WalEndpoint>
     let mut listing = WalListing::default();
     for (endpoint, list) in endpoints.into_iter().zip(lists) {
         match list {
-            Ok(logs) => {
+            Ok(ServerReport { logs, health }) => {
+                listing.is_adding_wal |= health.is_adding_wal;
+                if !health.disk.takes_records() {
+                    listing.broken.push(endpoint.clone());
+                }
+
                 for info in logs {
                     let replicas = listing.wals.entry(info.name.clone());
                     replicas.or_insert_with_key(|name| WalReplicas::new(name)).add(&endpoint, info);
@@ -46,6 +67,9 @@ pub(super) async fn list_wals_on(client: &WalClient, endpoints: Vec<WalEndpoint>
         }
     }
 
-    listing.wals.values_mut().for_each(WalReplicas::ignore_torn_tail);
+    for replicas in listing.wals.values_mut() {
+        replicas.ignore_torn_tail();
+        replicas.read_last(&listing.broken);
+    }
     listing
 }

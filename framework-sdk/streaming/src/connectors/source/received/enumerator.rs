@@ -8,7 +8,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use super::coverage::describe_absent;
+use super::coverage::{describe_absent, describe_unreachable};
 use super::dedup::{
     SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, reopened_updates,
     unread_update, unseen_update,
@@ -102,7 +102,9 @@ impl WalEnumerator {
         updates.extend(reopened);
 
         hidden |= self.check_missing(position, &mut listing, &mut updates)?;
-        let WalListing { wals, reachable, unreachable } = listing;
+        let writable = listing.list_writable();
+        let is_conclusive = listing.is_conclusive();
+        let WalListing { wals, unreachable, .. } = listing;
         hidden |= self.may_hide_wal(&unreachable);
 
         let mut senders = SenderSequences::new(position, unix_time_ms().cast_signed());
@@ -113,8 +115,8 @@ impl WalEnumerator {
             let end = replicas.replicated_size();
             logs.push((WalCursor { name, offset, records, end }, replicas));
         }
-        Box::pin(self.repair_wals(&mut logs, &reachable, &unreachable)).await;
-        let corruption = self.check_holes(&mut logs, unreachable.is_empty())?;
+        Box::pin(self.repair_wals(&mut logs, &writable, &unreachable)).await;
+        let corruption = self.check_holes(&mut logs, is_conclusive)?;
         hidden |= corruption.is_some();
 
         order::align(&self.job, position, &mut logs);
@@ -133,7 +135,7 @@ impl WalEnumerator {
         let stall_reason = if awaits_dirs {
             describe_absent(&client.roster().borrow(), self.copies).or(unreadable)
         } else if self.is_stalled {
-            unreadable.or(corruption)
+            unreadable.or_else(|| client.custody().describe_faults().pop()).or(corruption)
         } else {
             None
         };
@@ -187,7 +189,7 @@ impl WalEnumerator {
         listing: &mut WalListing,
         updates: &mut Vec<Chunk>,
     ) -> Result<bool, SourceError> {
-        let all_respond = listing.unreachable.is_empty();
+        let all_respond = listing.is_conclusive();
         if !all_respond {
             self.missing.reset();
         }
@@ -265,7 +267,7 @@ impl WalEnumerator {
     async fn repair_wals(
         &mut self,
         logs: &mut [(WalCursor, WalReplicas)],
-        reachable: &[WalEndpoint],
+        writable: &[WalEndpoint],
         unreachable: &[WalEndpoint],
     ) {
         let client = &self.client;
@@ -281,7 +283,7 @@ impl WalEnumerator {
             let has_lost_host =
                 unreachable.iter().any(|disk| log.name.contains(&disk.id) && client.is_suspect(disk));
             if replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY {
-                repairs.push(repair_wal(client, log, replicas, reachable, waited));
+                repairs.push(repair_wal(client, log, replicas, writable, waited));
             }
         }
 
@@ -426,20 +428,18 @@ impl WalEnumerator {
         unreachable: &[WalEndpoint],
         gap: Option<&SequenceGap>,
     ) -> Option<String> {
-        let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
         let holds_watermark = self.job.uses_watermark() && self.may_hide_wal(unreachable);
-        let stall_reason = if agents.is_empty() {
+        let stall_reason = if unreachable.is_empty() {
             let remedy = "unless it arrives within seconds, `source.on_gap` applies";
             gap.map(|gap| {
                 format!("request {} of sender {} has not been found yet; {remedy}", gap.missing, gap.sender)
             })
         } else {
-            let more = if holds_watermark {
-                "; no window closes until they return or are listed in `source.retired_agents` or marked gone"
-            } else {
-                "; list those that will not return in `source.retired_agents`, or mark them gone"
-            };
-            Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
+            Some(describe_unreachable(
+                unreachable,
+                &self.client.custody().lost_agents.borrow(),
+                holds_watermark,
+            ))
         };
 
         if stall_reason.is_none() {
@@ -482,8 +482,8 @@ async fn survey_gaps(
 
 /// Returns the updates that remove the entries of deleted and lost WALs.
 fn expire_entries(position: &Position, listing: &WalListing) -> Vec<Chunk> {
-    // An unreachable server may bring a replica back.
-    if !listing.unreachable.is_empty() {
+    // An unreachable server may bring a replica back, and so may a write that a disk has held up.
+    if !listing.unreachable.is_empty() || listing.is_adding_wal {
         return Vec::new();
     }
 
@@ -516,11 +516,11 @@ async fn repair_wal(
     client: &WalClient,
     log: &mut WalCursor,
     replicas: &mut WalReplicas,
-    reachable: &[WalEndpoint],
+    writable: &[WalEndpoint],
     waited: Duration,
 ) {
     if let Some(_claim) = client.custody().claim(&log.name)
-        && let Err(error) = Box::pin(replicas.repair(client, reachable)).await
+        && let Err(error) = Box::pin(replicas.repair(client, writable)).await
     {
         debug!(%error, log = log.name, "failed to re-replicate WAL; will retry");
     }
@@ -619,6 +619,20 @@ mod tests {
         problems.clear(RECORDS_LOST);
         enumerator.report_loss(&problems);
         assert!(problems.list().is_empty());
+    }
+
+    #[tokio::test]
+    async fn only_an_agent_that_the_masters_have_lost_too_may_be_given_up() {
+        let mut enumerator = create_enumerator(2);
+        let mut listing = list_servers(1, 2);
+        listing.unreachable[0].address = "192.0.2.7:31000".to_owned();
+
+        let outage = enumerator.describe_outage(&listing).unwrap();
+        assert!(outage.contains("192.0.2.7 (agent 0)") && !outage.contains("gone"), "{outage}");
+
+        enumerator.client.custody().lost_agents.send_replace(BTreeSet::from(["1".to_owned()]));
+        let outage = enumerator.describe_outage(&listing).unwrap();
+        assert!(outage.contains("only if the disk of agent 1 is lost for good"), "{outage}");
     }
 
     #[tokio::test]

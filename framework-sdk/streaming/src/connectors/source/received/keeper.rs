@@ -26,6 +26,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_INTERVAL: Duration = Duration::from_millis(300);
 /// Time for a process to return, a write to reach its second disk, or a scan to delete a WAL that it has read.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
+/// The same during a write, which its receiver gives up by itself if a disk holds it up.
+const WRITE_DELAY: Duration = Duration::from_secs(5);
 /// Time after which a receiver that found no replica in another zone has to try again.
 const ZONE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Longest pause after rounds in which a repair failed.
@@ -109,9 +111,12 @@ impl ReplicaKeeper {
         });
         let roster = self.client.roster().borrow().clone();
         report.warnings.extend(describe_absent(&roster, self.copies));
+        report.warnings.extend(self.client.custody().describe_faults());
 
-        let (leaving, staying): (Vec<_>, Vec<_>) =
+        let (leaving, mut staying): (Vec<_>, Vec<_>) =
             listing.reachable.iter().cloned().partition(|disk| roster.find_departure(&disk.id).is_some());
+        staying.retain(|disk| !listing.broken.contains(disk));
+
         // One WAL at a time leaves the network to the senders.
         for (name, replicas) in &mut listing.wals {
             let Some(delay) = find_repair_delay(replicas, &staying, &roster) else { continue };
@@ -128,7 +133,7 @@ impl ReplicaKeeper {
         }
         self.impaired.next_round();
 
-        self.finish_departures(&listing, &leaving, &staying, &roster);
+        self.finish_departures(&listing, &leaving, &staying, &roster).await;
         report
     }
 
@@ -141,7 +146,7 @@ impl ReplicaKeeper {
         let mut departures = self.client.roster().borrow().departures.clone();
         departures.retain(|departure| notices.contains_key(&departure.agent));
 
-        let others = listing.reachable.iter().filter(|disk| !notices.contains_key(&disk.agent));
+        let others = listing.list_writable().into_iter().filter(|disk| !notices.contains_key(&disk.agent));
         let has_enough = others.count() as u64 >= self.copies;
         for disk in listing.reachable.iter().chain(&listing.unreachable) {
             let Some(reason) = notices.get(&disk.agent) else { continue };
@@ -195,7 +200,7 @@ impl ReplicaKeeper {
     }
 
     /// Removes the disks from the roster that were sealed and then listed as empty.
-    fn finish_departures(
+    async fn finish_departures(
         &self,
         listing: &WalListing,
         leaving: &[WalEndpoint],
@@ -203,6 +208,7 @@ impl ReplicaKeeper {
         roster: &Roster,
     ) {
         let mut copied = BTreeSet::new();
+        let mut emptied = Vec::new();
         for disk in leaving {
             let mut held =
                 listing.wals.values().filter(|replicas| replicas.endpoints().any(|holder| holder == disk));
@@ -212,14 +218,19 @@ impl ReplicaKeeper {
                     copied.insert(disk.agent.clone());
                 }
             } else if is_sealed(disk, roster) && held.next().is_none() {
-                self.remove_disk(disk);
+                emptied.push(disk);
             }
         }
         self.client.custody().copied_agents.send_replace(copied);
+
+        for disk in emptied {
+            self.remove_disk(disk).await;
+        }
     }
 
-    fn remove_disk(&self, disk: &WalEndpoint) {
-        if let Some(Err(error)) = self.client.files().map(|files| files.remove(disk)) {
+    async fn remove_disk(&self, disk: &WalEndpoint) {
+        let removed = disk.clone();
+        if let Err(error) = self.client.change_files(move |files| files.remove(&removed)).await {
             warn!(%error, "failed to remove the endpoint file of an empty disk; will retry");
             return;
         }
@@ -254,5 +265,6 @@ fn find_repair_delay(replicas: &WalReplicas, staying: &[WalEndpoint], roster: &R
     }
 
     // Closing a WAL records its size, so that a later truncation is noticed.
-    (replicas.is_abandoned() || !replicas.is_safe_on(staying)).then_some(REPAIR_DELAY)
+    let needs_repair = replicas.is_abandoned() || !replicas.is_safe_on(staying);
+    needs_repair.then_some(if replicas.is_being_written() { WRITE_DELAY } else { REPAIR_DELAY })
 }

@@ -4,6 +4,7 @@
 //! re-replicated first; otherwise it could be lost with that disk after being planned.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -11,6 +12,7 @@ use tracing::{debug, info};
 
 use super::dedup::WalCursor;
 use crate::language::digest::hex_sha256;
+use crate::storage::liveness::hedge;
 use crate::storage::wal::MAX_APPEND_BYTES;
 use crate::storage::wal::block::valid_prefix_len;
 use crate::storage::wal::client::{WalClient, WalClientError, WalInfo};
@@ -20,6 +22,8 @@ use crate::storage::wal::endpoint::WalEndpoint;
 const UNREPLICATED_SUFFIX: &str = "-alone";
 /// Maximum number of WALs that are copied, closed or deleted at once. A copy buffers up to [`MAX_APPEND_BYTES`].
 const MAX_CONCURRENT_WALS: usize = 4;
+/// How long a replica may take before the next one is read too.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs operations on different WALs, a few at a time, and returns their results in order.
 pub(super) async fn run_concurrently<F: Future>(operations: Vec<F>) -> Vec<F::Output> {
@@ -58,6 +62,11 @@ impl WalReplicas {
         // Servers that verify their reads are asked first.
         let index = if endpoint.is_legacy() { self.holders.len() } else { 0 };
         self.holders.insert(index, (endpoint.clone(), info));
+    }
+
+    /// Prefers the replicas on other disks than these.
+    pub(super) fn read_last(&mut self, disks: &[WalEndpoint]) {
+        self.holders.sort_by_key(|(holder, _)| disks.contains(holder));
     }
 
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &WalEndpoint> {
@@ -274,30 +283,35 @@ impl WalReplicas {
     /// Reads whole, verified blocks at the start of `range`, as many as one request can carry.
     async fn read_blocks(&self, client: &WalClient, range: Range<u64>) -> Result<Bytes, RepairError> {
         let to = range.end.min(range.start + MAX_APPEND_BYTES);
-        for (endpoint, _) in self.holders.iter().filter(|(_, info)| info.size > range.start) {
-            let mut bytes = client.read(endpoint, &self.name, range.start, to).await.unwrap_or_default();
-            bytes.truncate(valid_prefix_len(&bytes));
-            if !bytes.is_empty() {
-                return Ok(bytes);
-            }
-        }
-        Err(RepairError::Unreadable(range.start))
+        let blocks = self.read_any(client, range.start..to, valid_prefix_len).await;
+        blocks.ok_or(RepairError::Unreadable(range.start))
     }
 
     /// Reads up to `max_bytes` bytes at the WAL's position from any replica that responds.
     pub(super) async fn read(&self, client: &WalClient, log: &WalCursor, max_bytes: u64) -> Option<Bytes> {
         let to = log.end.min(log.offset.saturating_add(max_bytes));
-        for (endpoint, info) in &self.holders {
-            if info.size <= log.offset {
-                continue;
-            }
-            match client.read(endpoint, &log.name, log.offset, to).await {
-                Ok(bytes) if !bytes.is_empty() => return Some(bytes),
-                Ok(_) => {}
-                Err(error) => debug!(%error, log = log.name, "failed to read WAL; trying another replica"),
-            }
+        self.read_any(client, log.offset..to, <[u8]>::len).await
+    }
+
+    /// Reads the start of `range` from the first replica that returns a usable prefix.
+    async fn read_any(
+        &self,
+        client: &WalClient,
+        range: Range<u64>,
+        usable_len: fn(&[u8]) -> usize,
+    ) -> Option<Bytes> {
+        let Range { start, end } = range;
+        let mut reads = Vec::new();
+        for (endpoint, _) in self.holders.iter().filter(|(_, info)| info.size > start) {
+            reads.push(async move {
+                let read = client.read(endpoint, &self.name, start, end).await;
+                let mut bytes =
+                    read.map_err(|error| debug!(%error, log = self.name, "failed to read a WAL replica"))?;
+                bytes.truncate(usable_len(&bytes));
+                if bytes.is_empty() { Err(()) } else { Ok(bytes) }
+            });
         }
-        None
+        hedge(reads, HEDGE_DELAY).await?.ok()
     }
 
     /// Closes the WAL, so that nothing more can be acknowledged in it; one closed replica is enough. Returns whether

@@ -59,9 +59,7 @@ impl<S, X, P> Engine<S, X, P> {
         extension.notes = notes;
         extension.source_files = files.as_ref().and_then(|files| files.estimate_files());
         extension.skipped_files = files.map(|files| files.skipped_files());
-        if let Ok(disks) = receiver::snapshot_disks(job) {
-            extension.wal_disks = disks;
-        }
+        extension.wal_disks = receiver::snapshot_disks(job);
     }
 
     /// Returns the status text of an error that stops the driver. One about acknowledged records stays in that text.

@@ -78,7 +78,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             let job = &self.setup.job;
             let saved = &extension.wal_disks;
             Box::pin(receiver::load_disks(job, &self.setup.store, own_generation, saved, disk)).await?;
-            extension.wal_disks = receiver::snapshot_disks(job)?;
+            extension.wal_disks = receiver::snapshot_disks(job);
 
             register.guarantee = Some(self.setup.job.guarantee().to_string());
             register.source_kind = Some(self.setup.job.source.input.kind_name().to_owned());

@@ -50,7 +50,7 @@ async fn a_slow_server_is_not_given_up() {
 
     tokio::select! {
         never = serve_listings(listener, Duration::from_millis(2200)) => match never {},
-        listing = client.list(&endpoint) => assert_eq!(listing.unwrap(), []),
+        listing = client.list(&endpoint) => assert_eq!(listing.unwrap().logs, []),
     }
 }
 
