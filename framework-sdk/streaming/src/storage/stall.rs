@@ -95,6 +95,17 @@ impl StallTracker {
         }
     }
 
+    /// Returns how long the oldest wait for one of `reasons` has lasted.
+    pub(crate) fn find_longest(&self, reasons: &[StallReason]) -> Duration {
+        let all = lock(&self.stalls);
+        reasons.iter().filter_map(|reason| Some(all.get(reason)?.since.elapsed())).max().unwrap_or_default()
+    }
+
+    /// Returns whether a wait for one of `reasons` has had a failed attempt.
+    pub(crate) fn has_error(&self, reasons: &[StallReason]) -> bool {
+        lock(&self.stalls).iter().any(|(reason, stall)| reasons.contains(reason) && stall.detail.is_some())
+    }
+
     /// Records that a batch is published. A savepoint needs proof of that, and a stalled job has no next commit.
     pub(crate) fn set_published(&self, batch: u64) {
         self.published_batch.store(batch, Ordering::Relaxed);

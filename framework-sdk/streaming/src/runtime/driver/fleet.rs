@@ -5,11 +5,15 @@
 //!
 //! A *suspect* task, whose host may have lost power, does not count, and its replacement goes to another agent. It is
 //! killed only after the longer timeouts below, so a wrong suspicion costs no more than a surplus executor.
+//!
+//! The driver itself may be the one that is cut off. So it kills a running executor on another host only with evidence
+//! against that executor, and otherwise leaves the decision to the masters' judge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_sdk::v1::TaskState;
 
+use super::observer::{Contact, Peer};
 use crate::storage::shared_dirs::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
@@ -20,6 +24,10 @@ const FETCH_TIMEOUT_MS: u64 = 600_000;
 const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
 const RECONNECT_TIMEOUT_MS: u64 = 5_000;
+/// The same while no executor on another agent responds. By then, the judge has moved a driver that is cut off.
+const ISOLATED_TIMEOUT_MS: u64 = 30_000;
+/// A running task that is not connected is reported to the judge after this time.
+const ABSENCE_REPORT_MS: u64 = 2_000;
 /// How long an executor on a vacated agent may be disconnected. No successor could serve its WALs.
 const VACATED_TIMEOUT_MS: u64 = 120_000;
 /// A task that has not started or reconnected after this many suspicion timeouts is suspect.
@@ -47,6 +55,15 @@ struct ExecutorTask {
 /// A task to kill, and its agent if known.
 pub(crate) type KillTarget = (String, Option<String>);
 
+/// What is known about the executors that serve a WAL disk, by task ID.
+#[derive(Debug, Default)]
+pub(super) struct ReceiverTasks {
+    /// They may be accepting records, and nothing shows that a restart would help.
+    pub(super) spared: BTreeSet<String>,
+    /// They cannot accept records, and too few others can. They keep serving their WALs beside a replacement.
+    pub(super) impaired: BTreeSet<String>,
+}
+
 /// The executors of one job, as this driver generation knows them.
 #[derive(Debug)]
 pub(crate) struct Fleet {
@@ -71,6 +88,11 @@ pub(crate) struct Fleet {
     unshared_agents: BTreeMap<String, (SharedDir, u64)>,
     /// Agents whose receivers are handing over their WALs.
     vacated_agents: BTreeSet<String>,
+    /// The driver's agent, unless all agents are on one host.
+    own_agent: Option<String>,
+    receivers: ReceiverTasks,
+    /// Agents whose executors have become unreachable, until those return or are replaced.
+    lost_agents: BTreeSet<String>,
 }
 
 impl Fleet {
@@ -90,6 +112,9 @@ impl Fleet {
             sharing_confirmed: false,
             unshared_agents: BTreeMap::new(),
             vacated_agents: BTreeSet::new(),
+            own_agent: None,
+            receivers: ReceiverTasks::default(),
+            lost_agents: BTreeSet::new(),
         }
     }
 
@@ -109,8 +134,22 @@ impl Fleet {
         Self { silent_agent, ..self }
     }
 
+    /// Sets the driver's agent in a cluster with links that can break.
+    pub(super) fn with_own_agent(self, own_agent: Option<String>) -> Self {
+        Self { own_agent, ..self }
+    }
+
+    pub(super) fn set_receivers(&mut self, receivers: ReceiverTasks) {
+        self.receivers = receivers;
+    }
+
     /// Handles a task status update.
     pub(super) fn on_status(&mut self, now_ms: u64, task: &str, agent: Option<String>, state: TaskState) {
+        self.lost_agents.retain(|lost| Some(lost) != agent.as_ref());
+        if state.is_unreachable() {
+            self.lost_agents.extend(agent.clone());
+        }
+
         if state.is_terminal() || state.is_unreachable() || state == TaskState::TaskUnknown {
             self.tasks.remove(task);
             return;
@@ -157,6 +196,9 @@ impl Fleet {
         }
         self.sharing_confirmed |= self.driver_agent.is_none() && !connected.is_empty();
         self.connected = connected;
+        if self.is_settled() {
+            self.lost_agents.clear();
+        }
     }
 
     /// Updates which of the connected executors are silent. One that disconnects keeps its last state.
@@ -183,11 +225,67 @@ impl Fleet {
             .is_some_and(|timeout_ms| absent_ms / ABSENCE_SUSPICION_TIMEOUTS >= timeout_ms)
     }
 
-    /// Returns the connected executors that are neither silent nor being killed.
+    /// Returns the connected executors that are not silent, impaired or being killed.
     fn working(&self) -> impl DoubleEndedIterator<Item = &String> {
         self.connected.iter().filter(|task| {
             self.tasks.get(*task).is_none_or(|executor| !executor.is_silent && !executor.killed)
+                && !self.receivers.impaired.contains(*task)
         })
+    }
+
+    /// Returns the executor's agent, if a link lies between that and the driver.
+    fn find_remote_agent<'a>(&self, executor: &'a ExecutorTask) -> Option<&'a String> {
+        let own_agent = self.own_agent.as_ref()?;
+        executor.agent.as_ref().filter(|agent| *agent != own_agent)
+    }
+
+    /// Returns the executors on other agents that respond, or should. A new one may be waiting for shared directories.
+    pub(super) fn list_peers(&self, now_ms: u64, has_shared_dirs: bool) -> Vec<Peer> {
+        let mut peers = Vec::new();
+        for (task, executor) in self.tasks.iter().filter(|(_, executor)| executor.running && !executor.killed)
+        {
+            let Some(agent) = self.find_remote_agent(executor) else { continue };
+            let dirs_ms =
+                if has_shared_dirs && executor.awaiting_connect { SHARED_DIR_TIMEOUT_MS } else { 0 };
+            let is_late = now_ms.saturating_sub(executor.since_ms) >= ABSENCE_REPORT_MS + dirs_ms;
+
+            let contact = match (self.connected.contains(task), executor.is_silent) {
+                (true, false) => Contact::Responds,
+                (true, true) => Contact::Silent,
+                (false, is_silent) if is_silent || is_late => Contact::Absent,
+                (false, _) => continue,
+            };
+            peers.push(Peer { task: task.clone(), agent: agent.clone(), contact });
+        }
+        peers
+    }
+
+    /// Returns the agents whose executors are missing because they do not respond or cannot work.
+    pub(super) fn list_unresponsive_agents(&self, now_ms: u64) -> BTreeSet<&str> {
+        let suspects = self.tasks.iter().filter(|(task, executor)| {
+            self.is_suspect(now_ms, task, executor) || self.receivers.impaired.contains(*task)
+        });
+        let agents = suspects.filter_map(|(_, executor)| executor.agent.as_ref());
+        agents.chain(&self.lost_agents).map(String::as_str).collect()
+    }
+
+    /// Returns the running tasks whose absence may be the fault of the driver's host or of a link.
+    fn list_spared(&self, now_ms: u64) -> BTreeSet<String> {
+        let mut working = self.working().filter_map(|task| self.tasks.get(task));
+        let is_isolated = !working.any(|executor| self.find_remote_agent(executor).is_some());
+
+        let mut spared = BTreeSet::new();
+        for (task, executor) in &self.tasks {
+            if !executor.running || self.find_remote_agent(executor).is_none() {
+                continue;
+            }
+
+            let awaits_judge = is_isolated && now_ms.saturating_sub(executor.since_ms) < ISOLATED_TIMEOUT_MS;
+            if awaits_judge || self.receivers.spared.contains(task) {
+                spared.insert(task.clone());
+            }
+        }
+        spared
     }
 
     /// Records that an executor did not find a shared directory on its agent.
@@ -272,6 +370,7 @@ impl Fleet {
     pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
         let excess = self.working().count().saturating_sub(self.desired as usize);
         let excess_tasks: BTreeSet<String> = self.working().rev().take(excess).cloned().collect();
+        let spared = self.list_spared(now_ms);
 
         let mut targets = Vec::new();
         for (task, executor) in &mut self.tasks {
@@ -282,8 +381,9 @@ impl Fleet {
                 continue;
             }
 
-            let has_timed_out =
-                !self.connected.contains(task) && is_overdue(executor, now_ms, self.startup_timeout_ms);
+            let has_timed_out = !self.connected.contains(task)
+                && !spared.contains(task)
+                && is_overdue(executor, now_ms, self.startup_timeout_ms);
             if !executor.killed && (excess_tasks.contains(task) || has_timed_out) {
                 executor.killed = true;
                 targets.push((task.clone(), executor.agent.clone()));
@@ -575,6 +675,41 @@ mod tests {
         fleet.set_vacated_agents(BTreeSet::from(["a1".to_owned()]));
         assert!(fleet.take_surplus(VACATED_TIMEOUT_MS - 1).is_empty());
         assert_eq!(names(fleet.take_surplus(VACATED_TIMEOUT_MS)), ["job-x0-1"]);
+    }
+
+    /// Returns the fleet of a driver on `a1`, which has just lost all its executors but the `remaining` ones.
+    fn lose_all_but(remaining: &[&str]) -> Fleet {
+        let mut fleet = Fleet::new("job", 1, 3).with_own_agent(Some("a1".into()));
+        for (task, agent) in [("x1", "a1"), ("x2", "a2"), ("x3", "a3")] {
+            fleet.on_status(0, task, Some(agent.into()), TaskRunning);
+        }
+        connect(&mut fleet, 0, remaining);
+        fleet.on_silent(&BTreeSet::new(), Some(1_000));
+        fleet
+    }
+
+    #[test]
+    fn a_driver_that_reaches_no_other_agent_reports_them_and_kills_nobody() {
+        let mut fleet = lose_all_but(&["x1"]);
+        assert_eq!(fleet.list_peers(ABSENCE_REPORT_MS - 1, false), []);
+        let contacts = fleet.list_peers(ABSENCE_REPORT_MS, false).into_iter().map(|peer| peer.contact);
+        assert_eq!(Vec::from_iter(contacts), [Contact::Absent; 2]);
+        assert!(fleet.take_surplus(ISOLATED_TIMEOUT_MS - 1).is_empty());
+
+        fleet.on_status(5_000, "x2", Some("a2".into()), TaskUnreachable);
+        assert_eq!(fleet.list_unresponsive_agents(5_000), BTreeSet::from(["a2", "a3"]));
+        assert_eq!(names(lose_all_but(&["x1", "x2"]).take_surplus(RECONNECT_TIMEOUT_MS)), ["x3"]);
+    }
+
+    #[test]
+    fn receivers_that_are_spared_or_impaired_are_replaced_but_never_killed() {
+        let only = |task: &str| BTreeSet::from([task.to_owned()]);
+        let mut fleet = lose_all_but(&["x1"]);
+        fleet.set_receivers(ReceiverTasks { impaired: only("x1"), spared: only("x2") });
+
+        assert_eq!(names(fleet.take_surplus(ISOLATED_TIMEOUT_MS)), ["x3"]);
+        assert!(fleet.take_surplus(100 * ISOLATED_TIMEOUT_MS).is_empty());
+        assert_eq!(fleet.missing(100 * ISOLATED_TIMEOUT_MS), 3);
     }
 
     #[test]

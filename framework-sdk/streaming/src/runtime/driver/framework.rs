@@ -1,6 +1,7 @@
 //! The driver's framework scheduler: subscribes under a fixed framework ID, maintains the desired number of executors,
 //! and shuts them down when the job finishes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tepui_proto::outcome::TaskOutcome;
@@ -42,6 +43,8 @@ const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest time between two ticks while executors are missing, starting or suspect.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time beyond this between two ticks is a pause of the driver, and does not count against executors.
+const MAX_TICK_GAP: Duration = Duration::from_secs(2);
 /// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
 /// How long to wait for executors to exit when the job finishes.
@@ -113,7 +116,11 @@ pub(crate) struct FrameworkScheduler {
     stalls: StallTracker,
     pool: mpsc::Sender<PoolEvent>,
     handle: Handle,
-    started_at: Instant,
+    /// The fleet's time at the last tick, and when that was.
+    ticked_ms: u64,
+    ticked_at: Instant,
+    /// The IP addresses of the agents with executors.
+    hosts: BTreeMap<String, String>,
     /// When launching may begin. Set on subscription.
     launch_after: Option<Instant>,
     /// Since when executors have been missing.
@@ -155,7 +162,9 @@ impl FrameworkScheduler {
             stalls,
             pool,
             handle,
-            started_at: Instant::now(),
+            ticked_ms: 0,
+            ticked_at: Instant::now(),
+            hosts: BTreeMap::new(),
             launch_after: None,
             missing_since: None,
             shortage_since: None,
@@ -171,6 +180,11 @@ impl FrameworkScheduler {
     /// Marks the job as one that has not committed anything yet.
     pub(super) fn for_new_job(self) -> Self {
         Self { fleet: self.fleet.with_driver_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
+    }
+
+    /// Marks the cluster as one whose agents may be on other hosts.
+    pub(super) fn with_remote_agents(self) -> Self {
+        Self { fleet: self.fleet.with_own_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
     }
 
     /// Runs until `finished` is canceled, then shuts down all executors.
@@ -203,7 +217,7 @@ impl FrameworkScheduler {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.ticked_ms + self.ticked_at.elapsed().min(MAX_TICK_GAP).as_millis() as u64
     }
 
     async fn on_event(&mut self, event: Event) -> Result<(), FrameworkError> {
@@ -243,6 +257,7 @@ impl FrameworkScheduler {
                 );
 
                 if let Some(agent) = &agent {
+                    self.record_host(agent, &status);
                     self.on_outcome(agent, &TaskOutcome::of_status(&status)).await;
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
@@ -267,6 +282,17 @@ impl FrameworkScheduler {
             other => debug!(?other, "event"),
         }
         Ok(())
+    }
+
+    fn record_host(&mut self, agent: &str, status: &v1::TaskStatus) {
+        let mut needed = self.fleet.known_agents();
+        needed.extend(self.fleet.list_unresponsive_agents(self.now_ms()));
+        self.hosts.retain(|known, _| needed.contains(known.as_str()));
+
+        let networks = status.container_status.iter().flat_map(|container| &container.network_infos);
+        if let Some(address) = networks.flat_map(|network| &network.ip_addresses).next() {
+            self.hosts.insert(agent.to_owned(), address.ip_address().to_owned());
+        }
     }
 
     /// Handles the exit codes with which an executor reports that it cannot work on its agent.
@@ -304,7 +330,7 @@ impl FrameworkScheduler {
         if count == 0 {
             let has_executors = !self.connected.executors().is_empty();
             let fault = self.receivers.as_ref().and_then(ReceiverAgents::describe_fault);
-            return Ok(fault.or(if has_executors { self.shortage() } else { None }));
+            return Ok(fault.or(if has_executors { self.shortage() } else { self.describe_unresponsive() }));
         }
 
         let named: Vec<String> = unshared
@@ -356,14 +382,40 @@ impl FrameworkScheduler {
 
         let running = self.connected.executors().len();
         let wanted = self.job.executors.count;
+        if let Some(cause) = self.describe_unresponsive() {
+            return Some(format!("{running} of {wanted} executors run: {cause}"));
+        }
+
         let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
         Some(format!(
             "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
         ))
     }
 
+    /// Names the hosts on which executors have stopped working. More resources would not bring those back.
+    fn describe_unresponsive(&self) -> Option<String> {
+        let describe = |agent: &str| match self.hosts.get(agent) {
+            Some(ip) => format!("{ip} (agent {agent})"),
+            None => {
+                let host = self.receivers.as_ref().and_then(|receivers| receivers.describe_host(agent));
+                host.unwrap_or_else(|| format!("agent {agent}"))
+            }
+        };
+
+        let agents = self.fleet.list_unresponsive_agents(self.now_ms());
+        let hosts = Vec::from_iter(agents.into_iter().take(MAX_LISTED_AGENTS).map(describe)).join(", ");
+        (!hosts.is_empty()).then(|| {
+            format!(
+                "the executor on {hosts} is silent or stuck; check that host's power, links, ports and disk"
+            )
+        })
+    }
+
     async fn tick(&mut self) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
+        self.ticked_ms = now_ms;
+        self.ticked_at = Instant::now();
+
         if self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL) {
             self.update_placement().await?;
         }
@@ -418,6 +470,7 @@ impl FrameworkScheduler {
         let released = receivers.list_released(&placement, now);
         let targets = Vec::from_iter(released.iter().flat_map(|agent| self.fleet.take_on_agent(agent)));
         receivers.adjust(&mut placement, &mut self.fleet, now);
+        self.fleet.set_receivers(receivers.classify_tasks(&self.connected.stuck_receivers.borrow()));
 
         self.disks_counted_at = Some(now);
         self.fleet.set_desired(placement.desired_executors());
@@ -476,6 +529,9 @@ impl FrameworkScheduler {
         let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
         self.fleet.on_connected(now_ms, self.connected.executors());
         self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
+
+        let has_shared_dirs = !shared_dirs::list_shared(&self.job).is_empty();
+        self.connected.peers.send_replace(self.fleet.list_peers(now_ms, has_shared_dirs));
     }
 
     fn has_receivers(&self) -> bool {

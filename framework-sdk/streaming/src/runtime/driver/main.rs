@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::future::BoxFuture;
 use tepui_sdk::environment::DriverEnvironment;
-use tepui_sdk::lease::{Lease, LeaseLost};
+use tepui_sdk::lease::{Lease, LeaseLost, waits};
 use tepui_sdk::operator::Client;
 use tepui_sdk::state::RegisterClient;
 use tepui_sdk::transport::Transport;
@@ -25,6 +25,7 @@ use super::framework::{self, FrameworkError, FrameworkScheduler};
 use super::host_check;
 use super::masters_register::MastersRegister;
 use super::memory::{self, MemoryDecision};
+use super::observer::{observe_peers, observe_services};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::language::job::{Job, SinkTarget};
 use crate::runtime::environment::{self, DriverOptions};
@@ -52,6 +53,8 @@ const EXIT_TERMINATED: u8 = 143;
 
 /// By default, an agent sends SIGKILL three seconds after SIGTERM.
 const TERMINATION_GRACE: Duration = Duration::from_secs(2);
+/// The masters report a driver as stalled if its recovery and its first batch take longer.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
@@ -143,6 +146,7 @@ pub(super) async fn run(
     });
 
     let stalls = engine.stalls();
+    waits().record_step(Some(RECOVERY_TIMEOUT));
     let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
     let mut lease = pin!(keep_lease_and_report(job, lease, &stalls, store()?, environment.generation, probe));
 
@@ -204,17 +208,31 @@ pub(super) async fn run(
             .build()?;
 
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
-    let framework =
-        FrameworkScheduler::new(job, environment, mark, connected, stalls.clone(), pool_events, handle);
+    let framework = FrameworkScheduler::new(
+        job,
+        environment,
+        mark,
+        connected.clone(),
+        stalls.clone(),
+        pool_events,
+        handle,
+    );
     let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
+
+    // No link can break within one host, and no other host would be better.
+    let own_ip = environment::own_address().await;
+    let has_links = !own_ip.is_loopback();
+    let framework = if has_links { framework.with_remote_agents() } else { framework };
     let finished = CancellationToken::new();
     let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
 
     let roster_store = store()?;
-    let registrar = Box::pin(run_registrar(job, &roster_store, environment::own_address().await));
+    let registrar = Box::pin(run_registrar(job, &roster_store, own_ip));
     tokio::select! {
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
+        never = Box::pin(observe_peers(job, &connected, waits())), if has_links => match never {},
+        never = Box::pin(observe_services(job, &stalls, waits())), if has_links => match never {},
     }
 }
 

@@ -1,19 +1,20 @@
 //! The framework scheduler's rules for executors with receivers: they span zones, avoid agents with an unusable WAL
 //! directory, and hold a drain until their disk has left the roster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tepui_proto::drain::{MAX_NOTICE_MS, NOTICE_LABEL};
 use tepui_sdk::v1;
 use tokio::time::Instant;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, ReceiverTasks};
 use crate::language::job::{Input, Job, Receiver};
 use crate::runtime::environment;
 use crate::runtime::receiver::{DiskPlacement, WalDirFault};
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::custody::VacateReason;
+use crate::storage::wal::endpoint::WalEndpoint;
 
 /// How long an agent with an unusable WAL directory gets no executor.
 const FAULT_EXCLUSION: Duration = Duration::from_secs(20);
@@ -172,10 +173,45 @@ impl ReceiverAgents {
         Some(fault.describe(&self.receiver, agent))
     }
 
-    /// Describes an unusable WAL directory if too few receivers run to acknowledge records.
+    /// Returns what the fleet must know about the receivers, given those that are `stuck`.
+    pub(super) fn classify_tasks(&self, stuck: &BTreeSet<String>) -> ReceiverTasks {
+        let disks = self.client.known_endpoints();
+        let spared =
+            disks.into_iter().filter_map(|disk| disk.task).filter(|task| !stuck.contains(task)).collect();
+
+        let mut impaired = BTreeSet::new();
+        if self.has_too_few() {
+            impaired.extend(
+                self.client.custody().faults.borrow().iter().filter_map(|(disk, _)| disk.task.clone()),
+            );
+            impaired.extend(self.list_unreachable().into_iter().filter_map(|disk| disk.task));
+        }
+        ReceiverTasks { spared, impaired }
+    }
+
+    fn list_unreachable(&self) -> Vec<WalEndpoint> {
+        let mut disks = self.client.known_endpoints();
+        disks.retain(|disk| self.client.is_suspect(disk));
+        disks
+    }
+
+    /// Names the host of an agent, if the job has a disk there.
+    pub(super) fn describe_host(&self, agent: &str) -> Option<String> {
+        self.client.known_endpoints().iter().find(|disk| disk.agent == agent).map(WalEndpoint::describe_host)
+    }
+
+    fn has_too_few(&self) -> bool {
+        let live = self.client.roster().borrow().live.len();
+        let working = live.saturating_sub(self.client.custody().faults.borrow().len());
+        (working as u64) < self.receiver.copies
+    }
+
+    /// Describes a broken receiver or an unusable WAL directory, if too few receivers work to acknowledge records.
     pub(super) fn describe_outage(&self) -> Option<String> {
-        let live = self.client.roster().borrow().live.len() as u64;
-        if live < self.receiver.copies { self.describe_fault() } else { None }
+        if !self.has_too_few() {
+            return None;
+        }
+        self.describe_fault().or_else(|| self.client.custody().describe_faults().pop())
     }
 }
 

@@ -162,7 +162,7 @@ impl Worker {
         }
 
         // Only an authenticated driver may raise the generation. Otherwise any peer could lock out the real one.
-        if !highest.raise(generation)? {
+        if !highest.raise(generation).await {
             return Err(HandshakeError::StaleDriver { generation, highest: highest.get() });
         }
 

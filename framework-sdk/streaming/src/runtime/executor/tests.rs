@@ -381,7 +381,7 @@ async fn a_driver_of_a_lower_generation_is_rejected() {
     let fixture = Fixture::new();
     let sandbox = tempfile::tempdir().unwrap();
     let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
-    highest.raise(7).unwrap();
+    assert!(highest.raise(7).await);
     let key = JobKey::load_or_create(&fixture.job.checkpoint.location()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -91,7 +91,12 @@ async fn on_announcement(
 
     // This also discards a delayed announcement of a process that has exited.
     let endpoint = announcement.endpoint;
-    if let Err(error) = client.list(&endpoint).await {
+    let listed = client.list(&endpoint).await;
+    client.custody().unadmitted_tasks.send_modify(|tasks| match &endpoint.task {
+        Some(task) if listed.is_err() => drop(tasks.insert(endpoint.agent.clone(), task.clone())),
+        _ => drop(tasks.remove(&endpoint.agent)),
+    });
+    if let Err(error) = listed {
         return refuse(format!("the driver cannot read the receiver's WALs: {error}"));
     }
 

@@ -1,5 +1,7 @@
 //! Framing of the driver-executor protocol: length-prefixed JSON with a size limit and a leading format version.
 //!
+//! Short frames are padded with spaces, so that handshakes and pings fail on a link on which tasks would.
+//!
 //! `LengthDelimitedCodec` would save no code, and it reads ahead, so the handshake could not pass on the bare stream.
 
 use std::io;
@@ -7,6 +9,8 @@ use std::io;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::storage::liveness::CHECK_BYTES;
 
 const FORMAT: u8 = 1;
 /// Maximum frame size. A slot's ranges are far smaller.
@@ -70,6 +74,7 @@ pub(crate) async fn write_frame(
 ) -> Result<(), FrameError> {
     let mut content = vec![0, 0, 0, 0, FORMAT];
     serde_json::to_writer(&mut content, message)?;
+    content.resize(content.len().max(CHECK_BYTES), b' ');
 
     let length = content.len() - 4;
     let prefix =
@@ -89,6 +94,7 @@ mod tests {
     async fn frames_round_trip_and_invalid_ones_are_rejected() {
         let mut bytes = Vec::new();
         write_frame(&mut bytes, &vec![1, 2]).await.unwrap();
+        assert_eq!(bytes.len(), CHECK_BYTES);
         assert_eq!(read_frame::<Vec<u8>>(&mut bytes.as_slice()).await.unwrap(), [1, 2]);
         let error =
             |bytes: Vec<u8>| async move { read_frame::<Vec<u8>>(&mut bytes.as_slice()).await.unwrap_err() };

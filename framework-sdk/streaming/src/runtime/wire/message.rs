@@ -60,6 +60,19 @@ pub(crate) enum FromExecutor {
     },
 }
 
+impl FromExecutor {
+    /// Returns the attempt that has ended, or has ended its first phase.
+    pub(crate) fn find_attempt(&self) -> Option<&str> {
+        match self {
+            Self::Done { done } => Some(&done.attempt),
+            Self::Keys { attempt, .. } | Self::Failed { attempt, .. } | Self::Stalled { attempt, .. } => {
+                Some(attempt)
+            }
+            Self::Hello { .. } | Self::Proof { .. } | Self::Pong | Self::Waiting { .. } => None,
+        }
+    }
+}
+
 fn released_rules() -> u32 {
     Rules::released().number()
 }

@@ -35,6 +35,8 @@ pub(crate) struct WalCustody {
     pub(crate) faults: watch::Sender<Vec<(WalEndpoint, ReceiverFault)>>,
     /// The agents that the masters report as unreachable.
     pub(crate) lost_agents: watch::Sender<BTreeSet<String>>,
+    /// By agent, the receivers whose last announcement was refused because the driver did not reach them.
+    pub(crate) unadmitted_tasks: watch::Sender<BTreeMap<String, String>>,
     /// Wakes the keeper.
     pub(crate) notice_received: Notify,
     notices: Mutex<BTreeMap<String, (VacateReason, Instant)>>,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tepui_sdk::lease::waits;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Engine, SlotExecutor, millis};
@@ -11,6 +12,10 @@ use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORI
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::storage::register::RegisterStore;
+use crate::storage::stall::StallReason;
+
+/// The masters report a driver as stalled if a turn is this much later than its interval and its last turn explain.
+const STEP_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Runs batches until the input has ended.
@@ -22,7 +27,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let mut is_resuming = self.register.committed.batch > 0 && self.register.plan.is_some();
         while !self.register.finished {
             let started = Instant::now();
+            let last_batch = self.register.committed.batch;
             self.take_turn(&mut schedule, started).await?;
+
+            // A scan that finds nothing is progress, unless input may be out of reach.
+            let is_blocked = self.stalls.has_error(&[StallReason::Source, StallReason::Receivers]);
+            if self.register.committed.batch > last_batch || !is_blocked {
+                waits().record_step(Some(STEP_TIMEOUT + interval + 2 * started.elapsed()));
+            }
+
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
             self.report_warnings().await?;
             self.report_problems().await?;

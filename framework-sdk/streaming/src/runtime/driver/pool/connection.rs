@@ -97,12 +97,15 @@ async fn receive(
     connected: &ConnectedExecutors,
 ) -> String {
     loop {
-        let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
+        let message: FromExecutor = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
             Err(_) => return format!("no message for {IDLE_TIMEOUT:?}"),
             Ok(Err(error)) => return error.to_string(),
             Ok(Ok(message)) => message,
         };
         missed_pings.clear();
+        if let Some(attempt) = message.find_attempt() {
+            connected.end_attempt(id, attempt);
+        }
 
         let event = match message {
             FromExecutor::Pong => {

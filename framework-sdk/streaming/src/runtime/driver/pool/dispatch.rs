@@ -23,6 +23,8 @@ const MAX_CONCURRENT_ATTEMPTS: usize = 2;
 /// A slot is a straggler once it has run this multiple of the median slot duration, and at least the minimum below.
 const STRAGGLER_FACTOR: u64 = 4;
 const STRAGGLER_MIN_MS: u64 = 1000;
+/// Until a slot of the batch has finished, the minimum is this, plus a millisecond for each record of a slot.
+const FIRST_STRAGGLER_MIN_MS: u64 = 2500;
 /// Time between two attempts at a slot that waits for the schema registry.
 const STALL_RETRY_DELAY_MS: u64 = 1000;
 
@@ -106,6 +108,8 @@ impl Slot {
 pub(super) struct SlotScheduler {
     slots: Vec<Slot>,
     slot_timeout_ms: u64,
+    /// The time that makes a slot a straggler while there is no other to compare it with.
+    first_straggler_ms: Option<u64>,
     durations_ms: Vec<u64>,
     /// Of first phases. No deduplicating slot finishes before an earlier one has ended that phase.
     reading_durations_ms: Vec<u64>,
@@ -116,9 +120,23 @@ impl SlotScheduler {
         Self {
             slots: tasks.into_iter().map(|task| Slot::new(task, policy)).collect(),
             slot_timeout_ms,
+            first_straggler_ms: None,
             durations_ms: Vec::new(),
             reading_durations_ms: Vec::new(),
         }
+    }
+
+    /// Lets a slot be a straggler before any has finished, given [`Self::straggler_ms`] of the last batch. Otherwise
+    /// the only slot of a small batch would wait for the timeout on an executor that is stuck.
+    pub(super) fn expect_pace(&mut self, last_straggler_ms: u64) {
+        let count_records = |slot: &Slot| slot.task.ranges.iter().map(|range| range.records).sum::<u64>();
+        let records = self.slots.iter().map(count_records).max().unwrap_or(0);
+        self.first_straggler_ms = Some(last_straggler_ms.max(FIRST_STRAGGLER_MIN_MS.saturating_add(records)));
+    }
+
+    /// Returns the time that makes a slot a straggler, once one has finished.
+    pub(super) fn straggler_ms(&self) -> Option<u64> {
+        find_straggler_ms(&self.durations_ms)
     }
 
     /// Returns the attempts to start now. `capacity` is each executor's free capacity, and is reduced accordingly.
@@ -132,7 +150,7 @@ impl SlotScheduler {
         let mut starts = Vec::new();
         let all_placed = self.slots.iter().all(|slot| slot.result.is_some() || !slot.running.is_empty());
         // A straggler gets a second attempt only once every slot has a first.
-        let straggler_ms = if all_placed { find_straggler_ms(&self.durations_ms) } else { None };
+        let straggler_ms = if all_placed { self.straggler_ms().or(self.first_straggler_ms) } else { None };
         let reading_ms = if all_placed { find_straggler_ms(&self.reading_durations_ms) } else { None };
 
         for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
@@ -548,6 +566,17 @@ mod tests {
         fixture.scheduler.on_done(500, done(1, "t2"));
         assert_eq!(fixture.assign(1_999, &[(B, 1)]), []);
         assert_eq!(fixture.assign(2_000, &[(B, 1)]), starts(&[(2, 2, "t4")]));
+    }
+
+    #[test]
+    fn the_only_slot_of_a_batch_is_compared_with_the_last_batch() {
+        for (last_straggler_ms, due_ms) in [(0, FIRST_STRAGGLER_MIN_MS), (8_000, 8_000)] {
+            let mut fixture = Fixture::new(1);
+            fixture.scheduler.expect_pace(last_straggler_ms);
+            fixture.assign(0, &[(A, 1)]);
+            assert_eq!(fixture.assign(due_ms - 1, &[(B, 1)]), []);
+            assert_eq!(fixture.assign(due_ms, &[(B, 1)]), starts(&[(2, 0, "t2")]));
+        }
     }
 
     #[test]

@@ -19,7 +19,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
+use super::observer::Peer;
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::wire::ToExecutor;
 use crate::storage::backends::cluster::StoreDelay;
@@ -31,6 +33,8 @@ pub(crate) use slots::PoolSlots;
 const OUTBOX_CAPACITY: usize = 128;
 /// Capacity of the queue of events to the engine.
 const INBOX_CAPACITY: usize = 1024;
+/// An executor is stuck if an attempt outlasts its batch by this much, and by twice the time of that batch.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not
 /// enough.
@@ -64,6 +68,9 @@ pub(crate) struct ConnectedExecutors {
     pub(super) hold: watch::Sender<Option<String>>,
     /// The leader's suspicion timeout, which the lease publishes and which applies to executors too.
     pub(super) suspicion_timeout: watch::Sender<Option<Duration>>,
+    pub(super) peers: watch::Sender<Vec<Peer>>,
+    /// The tasks of the receivers that do not connect, although their agents respond to the driver.
+    pub(super) stuck_receivers: watch::Sender<BTreeSet<String>>,
 }
 
 #[derive(Clone, Debug)]
@@ -73,6 +80,14 @@ struct Member {
     /// It has not responded to pings for the suspicion timeout.
     is_silent: bool,
     store_delay: Option<StoreDelay>,
+    /// The attempts that await its response. Those of finished batches have the time at which it counts as stuck.
+    attempts: BTreeMap<String, Option<Instant>>,
+}
+
+impl Member {
+    fn is_unresponsive(&self) -> bool {
+        self.is_silent || self.attempts.values().flatten().any(|stuck_at| *stuck_at <= Instant::now())
+    }
 }
 
 impl Default for ConnectedExecutors {
@@ -84,6 +99,8 @@ impl Default for ConnectedExecutors {
             health,
             hold: watch::Sender::new(None),
             suspicion_timeout: watch::Sender::new(None),
+            peers: watch::Sender::default(),
+            stuck_receivers: watch::Sender::default(),
         }
     }
 }
@@ -98,15 +115,41 @@ impl ConnectedExecutors {
         executors
     }
 
-    /// Returns the task IDs of the executors that are connected, but respond on no connection.
+    /// Returns the task IDs of the executors that are connected, but silent or stuck on every connection.
     pub(crate) fn silent_executors(&self) -> BTreeSet<String> {
         let members = lock(&self.members);
-        let silent = members.values().filter(|member| member.is_silent);
+        let silent = members.values().filter(|member| member.is_unresponsive());
         let mut executors: BTreeSet<String> = silent.map(|member| member.executor.clone()).collect();
-        for member in members.values().filter(|member| !member.is_silent) {
+        for member in members.values().filter(|member| !member.is_unresponsive()) {
             executors.remove(&member.executor);
         }
         executors
+    }
+
+    fn begin_attempt(&self, connection: ConnectionId, attempt: &str) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.attempts.insert(attempt.to_owned(), None);
+        }
+    }
+
+    fn end_attempt(&self, connection: ConnectionId, attempt: &str) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.attempts.remove(attempt);
+        }
+    }
+
+    /// Records that other executors have overtaken the attempts that still run, in a batch that took `elapsed`.
+    fn end_batch(&self, elapsed: Duration) {
+        for stuck_at in lock(&self.members).values_mut().flat_map(|member| member.attempts.values_mut()) {
+            stuck_at.get_or_insert(Instant::now() + STUCK_TIMEOUT.max(2 * elapsed));
+        }
+    }
+
+    /// Returns whether an executor still runs an attempt of a finished batch.
+    fn is_behind(&self, connection: ConnectionId) -> bool {
+        lock(&self.members)
+            .get(&connection)
+            .is_some_and(|member| member.attempts.values().any(Option::is_some))
     }
 
     fn is_silent(&self, connection: ConnectionId) -> bool {
@@ -160,7 +203,13 @@ impl ConnectedExecutors {
     fn join(&self, connection: ConnectionId, executor: &str, outbox: mpsc::Sender<ToExecutor>) {
         lock(&self.members).insert(
             connection,
-            Member { executor: executor.to_owned(), outbox, is_silent: false, store_delay: None },
+            Member {
+                executor: executor.to_owned(),
+                outbox,
+                is_silent: false,
+                store_delay: None,
+                attempts: BTreeMap::new(),
+            },
         );
         self.changes.send_modify(|count| *count += 1);
     }
@@ -174,4 +223,27 @@ impl ConnectedExecutors {
 /// Creates the event channel from the connections to the engine.
 pub(crate) fn event_channel() -> (mpsc::Sender<PoolEvent>, mpsc::Receiver<PoolEvent>) {
     mpsc::channel(INBOX_CAPACITY)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_executor_is_stuck_only_in_an_attempt_that_another_has_finished() {
+        let connected = ConnectedExecutors::default();
+        let connection = ConnectionId(1);
+        connected.join(connection, "x1", mpsc::channel(1).0);
+        connected.begin_attempt(connection, "t1");
+        tokio::time::advance(10 * STUCK_TIMEOUT).await;
+        assert!(!connected.is_behind(connection));
+
+        connected.end_batch(Duration::from_secs(3));
+        assert!(connected.is_behind(connection) && connected.silent_executors().is_empty());
+        tokio::time::advance(STUCK_TIMEOUT).await;
+        assert_eq!(Vec::from_iter(connected.silent_executors()), ["x1"]);
+
+        connected.end_attempt(connection, "t1");
+        assert!(!connected.is_behind(connection) && connected.silent_executors().is_empty());
+    }
 }

@@ -17,6 +17,7 @@ use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::driver::{BatchWork, EarlyResults, Point, Probe, SlotExecutor};
 use crate::runtime::wire::{Payload, ToExecutor};
 use crate::storage::backends::cluster::StoreDelay;
+use crate::storage::liveness::TOLERATED_WAIT;
 use crate::storage::stall::{StallReason, StallTracker};
 
 /// Interval between checks for slow slots.
@@ -63,6 +64,8 @@ pub(crate) struct PoolSlots<P> {
     slot_timeout_ms: u64,
     policy: RestartPolicy,
     started_at: Instant,
+    /// The time that made a slot of the last batch a straggler.
+    last_straggler_ms: u64,
     probe: P,
     connected: ConnectedExecutors,
 }
@@ -82,6 +85,7 @@ impl<P: Probe> PoolSlots<P> {
             slot_timeout_ms,
             policy,
             started_at: Instant::now(),
+            last_straggler_ms: 0,
             probe,
             connected,
         }
@@ -91,7 +95,7 @@ impl<P: Probe> PoolSlots<P> {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn start_attempts(&mut self, scheduler: &mut SlotScheduler) {
+    fn start_attempts(&mut self, scheduler: &mut SlotScheduler, batch_age: Duration) {
         let free = |executor: &Executor| {
             executor.capacity.saturating_sub(u32::try_from(executor.running.len()).unwrap_or(u32::MAX))
         };
@@ -104,11 +108,17 @@ impl<P: Probe> PoolSlots<P> {
             }
         }
 
+        // What holds up one slot of an executor would hold up the next, so it only helps with a batch that is late.
+        if batch_age < TOLERATED_WAIT && capacity.keys().any(|id| !self.connected.is_behind(*id)) {
+            capacity.retain(|id, _| !self.connected.is_behind(*id));
+        }
+
         let new_name = || uuid::Uuid::new_v4().simple().to_string();
         for (connection, task) in scheduler.assign(self.now_ms(), &mut capacity, new_name) {
             let Some(executor) = self.executors.get_mut(&connection) else { continue };
             debug!(executor = executor.name, batch = task.batch, slot = task.slot, "slot started");
             executor.running.insert(task.attempt.clone());
+            self.connected.begin_attempt(connection, &task.attempt);
             if executor.outbox.try_send(ToExecutor::Run { task: Box::new(task) }).is_err() {
                 // The queue is full or closed. Either way the executor is unusable, and its connection will end.
                 self.remove_executor(connection, scheduler);
@@ -139,6 +149,7 @@ impl<P: Probe> PoolSlots<P> {
         let message = match duplicates {
             Some(duplicates) => {
                 executor.running.insert(attempt.clone());
+                self.connected.begin_attempt(connection, &attempt);
                 ToExecutor::Duplicates { attempt, duplicates: Payload::new(duplicates.0) }
             }
             None => ToExecutor::Discard { attempt },
@@ -243,6 +254,7 @@ impl<P: Probe> PoolSlots<P> {
 impl<P: Probe> SlotExecutor for PoolSlots<P> {
     async fn run(&mut self, work: BatchWork, stalls: &StallTracker) -> Result<Vec<SlotResult>, SlotFailure> {
         let mut scheduler = SlotScheduler::new(work.tasks, self.slot_timeout_ms, self.policy);
+        scheduler.expect_pace(self.last_straggler_ms);
         let mut ticks = interval(CHECK_INTERVAL);
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
@@ -256,7 +268,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
             let hold = holds.borrow_and_update().clone();
             let is_held = hold.is_some();
             if !is_held {
-                self.start_attempts(&mut scheduler);
+                self.start_attempts(&mut scheduler, start.elapsed());
             }
 
             while let Some(result) = scheduler.result(reported) {
@@ -265,6 +277,8 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
             }
             stalls.set(StallReason::Registry, scheduler.find_stall());
             if let Some(results) = scheduler.take_results() {
+                self.connected.end_batch(start.elapsed());
+                self.last_straggler_ms = scheduler.straggler_ms().unwrap_or(self.last_straggler_ms);
                 stalls.set(StallReason::Executors, None);
                 return Ok(results);
             }

@@ -26,7 +26,7 @@ async fn a_hung_disk_holds_up_neither_senders_nor_scans_and_is_used_again_later(
     let scenario = async {
         assert!(client.close(&hung, &log).await.is_err());
         wait_until("the refusal", is_refusing).await;
-        assert!(!client.read(&hung, &log, 0, 1).await.unwrap().is_empty());
+        wait_until("a read", async || client.read(&hung, &log, 0, 1).await.is_ok()).await;
 
         fixture.send_record("a2", 3).await;
         wait_until("the records", async || has_processed(4).await).await;

@@ -1,5 +1,6 @@
 //! A job's storage in the cluster. Paths have the form `cluster://<job>/<directory>/…/<name>`.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -10,8 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tepui_proto::observation::Subject;
 use tepui_sdk::backoff::Backoff;
 use tepui_sdk::checkpoints::CheckpointError;
+use tepui_sdk::lease;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::sync::lock;
 use tepui_tls::SealingKey;
@@ -268,8 +271,16 @@ impl Backend for ClusterStorage {
     // A slot waits too. Failing would use up its attempts, and each would leave copies under another name.
     fn write_new(&self, _disk: Disk, path: &Path, content: &[u8]) -> Result<(), FileFault> {
         let content = Bytes::copy_from_slice(content);
+        let wait = Cell::new(None);
         self.request("write", path, OnOutage::Wait, |store| {
-            store.put(dir_of(path), name_of(path), content.clone())
+            let result = store.put(dir_of(path), name_of(path), content.clone());
+
+            // Another host may reach a majority. The bounds of the store are the same for all.
+            let is_cut_off = matches!(result, Err(CheckpointError::Unavailable(_))) && !store.is_throttled();
+            wait.set(
+                is_cut_off.then(|| wait.take().unwrap_or_else(|| lease::waits().begin(Subject::Leader))),
+            );
+            result
         })?;
 
         let is_driver = self.stalls.get().is_some();

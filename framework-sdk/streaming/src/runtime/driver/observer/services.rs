@@ -1,0 +1,209 @@
+//! Observations of what a driver uses outside the cluster: the servers of its sink and source, and shared directories.
+//!
+//! A long request may just be large, and a new driver would have to repeat it. So a wait only starts a probe, and is
+//! reported if that fails too, or if the requests have been failing for long.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{join_all, select_ok};
+use tepui_proto::observation::{Cause, Recorder, Subject};
+use tepui_tls::resolver;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_postgres::config::Host;
+
+use crate::language::job::{Input, Job, SinkTarget};
+use crate::storage::StorageLocation;
+use crate::storage::liveness::check_within;
+use crate::storage::stall::{StallReason, StallTracker};
+
+/// How long a request may take before its service is probed.
+const PROBE_DELAY: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Errors that last this long may be meant for this host alone, as those of an allow list are.
+const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
+const POSTGRES_PORT: u16 = 5432;
+
+#[derive(Debug, PartialEq, Eq)]
+enum ServiceProbe {
+    /// Any one of these addresses must accept a connection.
+    Connect(Vec<String>),
+    /// A write to this directory must return.
+    Write(PathBuf),
+    Read(PathBuf),
+    /// Only the errors of requests count.
+    Errors,
+}
+
+struct Service {
+    /// The job file key that names it.
+    key: &'static str,
+    probe: ServiceProbe,
+    /// The waits of the driver that it can cause.
+    reasons: &'static [StallReason],
+}
+
+/// Reports the services while polled.
+pub(crate) async fn observe_services(job: &Job, stalls: &StallTracker, recorder: &Recorder) -> Infallible {
+    let services = list_services(job);
+    join_all(services.iter().map(|service| service.observe(stalls, recorder))).await;
+    std::future::pending().await
+}
+
+fn list_services(job: &Job) -> Vec<Service> {
+    let of_location = |location: StorageLocation, probe: fn(PathBuf) -> ServiceProbe| {
+        if location.is_directory() { probe(location.path) } else { ServiceProbe::Errors }
+    };
+    let of_brokers =
+        |list: &str| ServiceProbe::Connect(list.split(',').map(|broker| broker.trim().to_owned()).collect());
+
+    let sink = match &job.sink.target {
+        SinkTarget::Files => Some(of_location(job.staging_dir(), ServiceProbe::Write)),
+        SinkTarget::Postgres(table) => Some(probe_postgres(&table.server)),
+        SinkTarget::Webhook(webhook) => Some(probe_url(&webhook.url)),
+        SinkTarget::Kafka(target) => Some(of_brokers(&target.cluster.brokers)),
+        SinkTarget::Table(_) | SinkTarget::Stdout => None,
+    };
+    let source = match &job.source.input {
+        Input::Files(dir) => Some(of_location(dir.location(), ServiceProbe::Read)),
+        Input::Kafka(topic) => Some(of_brokers(&topic.cluster.brokers)),
+        Input::Generator(_) | Input::Received(_) => None,
+    };
+
+    let mut services = Vec::new();
+    services.extend(sink.map(|probe| Service { key: "sink", probe, reasons: &[StallReason::Sink] }));
+    services.extend(source.map(|probe| Service { key: "source", probe, reasons: &[StallReason::Source] }));
+    if !job.checkpoint.is_in_cluster() {
+        let probe = of_location(job.checkpoint.state_dir(), ServiceProbe::Write);
+        services.push(Service { key: "checkpoint", probe, reasons: &[StallReason::Bucket] });
+    }
+
+    // Any step may use a directory.
+    for service in services.iter_mut().filter(|service| matches!(service.probe, ServiceProbe::Write(_))) {
+        service.reasons = &[StallReason::Source, StallReason::Checkpoint, StallReason::Sink];
+    }
+    services
+}
+
+fn probe_postgres(server: &tokio_postgres::Config) -> ServiceProbe {
+    let ports = server.get_ports();
+    let mut addresses = Vec::new();
+    for (index, host) in server.get_hosts().iter().enumerate() {
+        let Host::Tcp(name) = host else { return ServiceProbe::Errors };
+        let host = server.get_hostaddrs().get(index).map_or_else(|| name.clone(), ToString::to_string);
+        let port = ports.get(index).or(ports.first()).unwrap_or(&POSTGRES_PORT);
+        addresses.push(if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        });
+    }
+    if addresses.is_empty() { ServiceProbe::Errors } else { ServiceProbe::Connect(addresses) }
+}
+
+fn probe_url(url: &reqwest::Url) -> ServiceProbe {
+    let is_set =
+        |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
+    let may_use_proxy = is_set(&format!("{}_proxy", url.scheme())) || is_set("all_proxy");
+
+    match url.host_str().zip(url.port_or_known_default()) {
+        Some((host, port)) if !may_use_proxy => ServiceProbe::Connect(vec![format!("{host}:{port}")]),
+        _ => ServiceProbe::Errors,
+    }
+}
+
+impl Service {
+    async fn observe(&self, stalls: &StallTracker, recorder: &Recorder) {
+        loop {
+            match PROBE_DELAY.checked_sub(stalls.find_longest(self.reasons)) {
+                Some(rest) if !rest.is_zero() => sleep(rest).await,
+                _ => self.follow_wait(stalls, recorder).await,
+            }
+        }
+    }
+
+    /// Probes the service for as long as the driver waits for it.
+    async fn follow_wait(&self, stalls: &StallTracker, recorder: &Recorder) {
+        let name = match &self.probe {
+            ServiceProbe::Connect(addresses) => addresses.join(","),
+            _ => format!("its {}", self.key),
+        };
+        let subject = Subject::Service(name);
+        while stalls.find_longest(self.reasons) >= PROBE_DELAY {
+            let attempt = recorder.begin(subject.clone());
+            match self.run_probe(stalls).await {
+                Ok(()) => attempt.succeed(),
+                Err(cause) => attempt.fail(cause),
+            }
+            sleep(PROBE_DELAY).await;
+        }
+        recorder.record_reached(&subject);
+    }
+
+    async fn run_probe(&self, stalls: &StallTracker) -> Result<(), Cause> {
+        match &self.probe {
+            ServiceProbe::Connect(addresses) => {
+                let attempts = Vec::from_iter(addresses.iter().map(|address| Box::pin(connect(address))));
+                select_ok(attempts).await?;
+            }
+            ServiceProbe::Write(dir) | ServiceProbe::Read(dir) => {
+                let dir = dir.clone();
+                let is_written = matches!(self.probe, ServiceProbe::Write(_));
+                // A directory that returns errors ends the driver, so only one that hangs needs the judge.
+                drop(spawn_blocking(move || touch(dir, is_written)).await);
+                return Ok(());
+            }
+            ServiceProbe::Errors => {}
+        }
+
+        // A source also waits for reasons that no other host would change.
+        let keeps_failing = self.reasons != [StallReason::Source]
+            && stalls.find_longest(self.reasons) >= ERROR_TIMEOUT
+            && stalls.has_error(self.reasons);
+        if keeps_failing { Err(Cause::Link) } else { Ok(()) }
+    }
+}
+
+fn touch(dir: PathBuf, is_written: bool) -> std::io::Result<()> {
+    if is_written { File::open(dir)?.set_modified(SystemTime::now()) } else { fs::read_dir(dir).map(drop) }
+}
+
+async fn connect(address: &str) -> Result<(), Cause> {
+    match check_within(CONNECT_TIMEOUT, resolver::connect(address)).await {
+        Some(Ok(_)) => Ok(()),
+        _ if resolver::find_error(address).is_some() => Err(Cause::Name),
+        Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Err(Cause::Port),
+        _ => Err(Cause::Link),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_sink_is_reported_only_if_it_accepts_no_connection() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+
+        let probe = probe_postgres(&format!("postgres://user:secret@{address}/db").parse().unwrap());
+        assert_eq!(probe, ServiceProbe::Connect(vec![address]));
+
+        let service = Service { key: "sink", probe, reasons: &[StallReason::Sink] };
+        let stalls = StallTracker::default();
+        stalls.begin(StallReason::Sink);
+        assert_eq!(service.run_probe(&stalls).await, Err(Cause::Port));
+
+        let _listener = socket.listen(8).unwrap();
+        assert_eq!(service.run_probe(&stalls).await, Ok(()));
+    }
+}
