@@ -115,7 +115,13 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
 }
 
 fn run_once(seed: u64, settings: &Settings, trace: Trace) -> Result<Report, Violation> {
-    let run = || World::new(seed, settings.clone(), trace).run();
+    let run = || {
+        if settings.liveness {
+            crate::liveness::run(seed, settings, trace)
+        } else {
+            World::new(seed, settings.clone(), trace).run()
+        }
+    };
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();

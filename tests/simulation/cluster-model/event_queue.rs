@@ -50,6 +50,11 @@ impl<E> EventQueue<E> {
         self.heap.push(Reverse(Entry { at, sequence: self.sequence, event }));
     }
 
+    /// Returns the next event if it is due by `until`.
+    pub(crate) fn pop_until(&mut self, until: Micros) -> Option<(Micros, E)> {
+        if self.heap.peek()?.0.at <= until { self.pop() } else { None }
+    }
+
     pub(crate) fn pop(&mut self) -> Option<(Micros, E)> {
         self.heap.pop().map(|Reverse(entry)| (entry.at, entry.event))
     }

@@ -33,6 +33,7 @@ mod cluster;
 mod event;
 mod event_queue;
 mod faults;
+mod liveness;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod raft;
@@ -48,6 +49,7 @@ use rand::{Rng, SeedableRng};
 
 pub use campaign::{CampaignOutcome, Plan, campaign, run};
 pub use checks::invariants::Violation;
+pub use liveness::LIVENESS_SCENARIOS;
 pub use scenes::{Scene, run_scene};
 
 /// Size and duration of a run.
@@ -63,6 +65,8 @@ pub struct Settings {
     pub jobs: bool,
     /// Tenants compete for a full cluster.
     pub sharing: bool,
+    /// The seed selects faults that stay in place, and the number of agents.
+    pub liveness: bool,
     /// Simulated duration of the fault phase, in milliseconds.
     pub fault_ms: u64,
     /// Simulated time within which the cluster must settle after the fault phase, in milliseconds.
@@ -82,6 +86,7 @@ impl Settings {
             tasks_per_framework: 25,
             jobs: false,
             sharing: false,
+            liveness: false,
             fault_ms: 60_000,
             settle_ms: 1_800_000,
             fault_interval_ms: 2_500,
@@ -106,6 +111,11 @@ impl Settings {
             fault_interval_ms: 6_000,
             ..self
         }
+    }
+
+    /// Replaces the random faults with the scenarios of the liveness mode. A light workload leaves room for moves.
+    pub fn with_liveness(self) -> Self {
+        Settings { liveness: true, frameworks: 1, stateful_frameworks: 0, tasks_per_framework: 2, ..self }
     }
 
     /// Returns the settings for this many simulated minutes of faults.
@@ -165,14 +175,15 @@ pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
 /// Returns the command line that reproduces a run.
 pub fn repro_command(seed: u64, settings: &Settings) -> String {
     format!(
-        "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}{}{}",
+        "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}{}{}{}",
         // `--minutes` also determines the number of tasks.
         settings.tasks_per_framework / Settings::short().tasks_per_framework,
         settings.fault_ms,
         settings.agents,
         settings.frameworks,
         if settings.jobs { " --jobs" } else { "" },
-        if settings.sharing { " --sharing" } else { "" }
+        if settings.sharing { " --sharing" } else { "" },
+        if settings.liveness { " --liveness" } else { "" }
     )
 }
 

@@ -25,6 +25,7 @@ pub struct Mutant {
 enum MutantTarget {
     Cores,
     Sharing,
+    Liveness,
     Store(raft::Mutant),
 }
 
@@ -35,6 +36,33 @@ const fn mutant(name: &'static str, description: &'static str) -> Mutant {
 const fn sharing_mutant(name: &'static str, description: &'static str) -> Mutant {
     Mutant { name, description, target: MutantTarget::Sharing }
 }
+
+const fn judge_mutant(name: &'static str, description: &'static str) -> Mutant {
+    Mutant { name, description, target: MutantTarget::Liveness }
+}
+
+/// One bug for each rule of the judge, which the liveness mode must find.
+const JUDGE_MUTANTS: &[Mutant] = &[
+    judge_mutant("judge-ignores-disks", "an agent's wait for its disk has no effect"),
+    judge_mutant("judge-ignores-witnesses", "a host for which many wait is not impaired"),
+    judge_mutant("judge-ignores-cut-off-observers", "a host that waits for many is not impaired"),
+    judge_mutant("judge-ignores-overload", "a host is impaired although all are slow"),
+    judge_mutant("judge-ignores-stalls", "a driver without progress is not reported"),
+    judge_mutant("judge-short-waits-count", "a pause of two seconds moves roles"),
+    judge_mutant("judge-leader-stays", "a leader that no agent reaches keeps leading"),
+    judge_mutant("judge-keeps-impaired-driver", "a driver that reaches no executor stays"),
+    judge_mutant("judge-never-tries", "a driver that cannot reach its sink stays"),
+    judge_mutant("judge-tries-every-host", "a sink that is down moves its driver again and again"),
+    judge_mutant("judge-moves-anywhere", "a driver moves although no host is better"),
+    judge_mutant("judge-lets-driver-return", "a driver returns to a host that it has left"),
+    judge_mutant("judge-hurries-exclusive-driver", "a short wait moves an exclusive driver"),
+    judge_mutant("judge-moves-all-at-once", "several hosts are isolated at once"),
+    judge_mutant("judge-isolates-majority", "most hosts are isolated"),
+    judge_mutant("judge-pauses-do-not-grow", "a flapping host is released and isolated for ever"),
+    judge_mutant("judge-never-gives-up", "an isolated agent never becomes unreachable"),
+    judge_mutant("judge-readmits-impaired", "an isolated agent registers again"),
+    judge_mutant("judge-never-releases", "a repaired agent stays isolated"),
+];
 
 /// The bugs that only the sharing workload can find.
 const SHARING_MUTANTS: &[Mutant] = &[
@@ -90,7 +118,7 @@ pub fn all() -> impl Iterator<Item = Mutant> {
         description: "a Raft store bug; see raft-store/src/mutants.rs",
         target: MutantTarget::Store(*mutant),
     });
-    CORE_MUTANTS.iter().chain(SHARING_MUTANTS).copied().chain(store)
+    CORE_MUTANTS.iter().chain(SHARING_MUTANTS).chain(JUDGE_MUTANTS).copied().chain(store)
 }
 
 /// Result of running one mutant.
@@ -110,6 +138,7 @@ pub fn run_mutant(mutant: Mutant) -> MutantResult {
     let (caught, seeds) = match mutant.target {
         MutantTarget::Cores => (find_violation(mutant, &Settings::short()), MAX_SEEDS),
         MutantTarget::Sharing => (find_violation(mutant, &Settings::minutes(2).with_sharing()), MAX_SEEDS),
+        MutantTarget::Liveness => (find_violation(mutant, &Settings::short().with_liveness()), MAX_SEEDS),
         MutantTarget::Store(bug) => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
             let found = raft::run_mutant(bug, MAX_STORE_SEEDS, threads);

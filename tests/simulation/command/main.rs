@@ -50,6 +50,9 @@ struct Arguments {
     /// Run tenants that compete for a full cluster, with quotas, demands and evictions.
     #[arg(long, conflicts_with_all = ["raft", "stream", "jobs"])]
     sharing: bool,
+    /// Leave one or two faults in place on hosts that stay alive, and require progress and true verdicts.
+    #[arg(long, conflicts_with_all = ["raft", "stream", "jobs", "sharing"])]
+    liveness: bool,
     /// Print one JSON line instead of text.
     #[arg(long)]
     json: bool,
@@ -70,6 +73,9 @@ fn main() -> ExitCode {
     }
     if arguments.sharing {
         settings = settings.with_sharing();
+    }
+    if arguments.liveness {
+        settings = settings.with_liveness();
     }
     settings.fault_ms = arguments.milliseconds.unwrap_or(settings.fault_ms);
     settings.agents = arguments.agents.unwrap_or(settings.agents);

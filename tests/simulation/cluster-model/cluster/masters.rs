@@ -163,7 +163,7 @@ impl World {
     fn voters_level(&self) -> u32 {
         let newest = core::registry::FEATURE_LEVEL;
         match self.report.seed % 3 {
-            _ if self.settings.jobs || self.settings.sharing => newest,
+            _ if self.settings.jobs || self.settings.sharing || self.settings.liveness => newest,
             0 => 1,
             1 if self.now < UPGRADED_AT => newest - 1,
             _ => newest,
@@ -383,7 +383,12 @@ impl World {
                 let (instance, timer_id) = (master.instance, Some(master.timer_id));
                 self.event_queue.push(at.max(self.now), Event::MasterTick { node, instance, timer_id });
             }
-            core::Effect::Changed(_) | core::Effect::Audit(_) | core::Effect::GiveWay { .. } => {}
+            core::Effect::Changed(_) | core::Effect::Audit(_) => {}
+            // The modeled log has no transfer, so the leader stands still until another one is elected.
+            core::Effect::GiveWay { .. } => {
+                self.nodes[node].paused_until = self.now + 3 * SECOND;
+                self.end_streams_of(node);
+            }
             core::Effect::Log(line) => {
                 self.log(|| format!("master {node}: {} {:?}", line.message, line.fields));
             }

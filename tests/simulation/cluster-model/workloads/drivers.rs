@@ -43,7 +43,7 @@ pub(crate) struct SimDriver {
 
 /// Returns the lease if this seed's driver is exclusive. The masters of these seeds have the newest feature level, and
 /// the longer lease outlasts the detection of an unreachable agent.
-fn exclusive_lease_ms(seed: u64) -> Option<u64> {
+pub(crate) fn exclusive_lease_ms(seed: u64) -> Option<u64> {
     match seed % 12 {
         2 => Some(10_000),
         5 | 8 => Some(60_000),

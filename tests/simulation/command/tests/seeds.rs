@@ -129,6 +129,14 @@ fn jobs_survive_every_seed() {
 }
 
 #[test]
+fn work_continues_while_faults_stay_in_place() {
+    let settings = Settings::short().with_liveness();
+    for seed in 1..=scale(1, sim::LIVENESS_SCENARIOS) {
+        assert!(run(seed, &settings).register_writes > 0);
+    }
+}
+
+#[test]
 fn tenants_share_a_full_cluster_in_every_seed() {
     let settings = Settings::minutes(1).with_sharing();
     let outcome =

@@ -148,7 +148,11 @@ impl Master {
                 self.with_supervisor(|supervisor, cx| supervisor.on_host_impaired(cx, &agent, waited_ms));
             }
             Order::MarkUnreachable(agent) => {
-                if !self.registry.agent_index.unreachable.contains(&agent) {
+                // One that has not registered with this leader keeps its grace period, which has its own timer.
+                let record = self.registry.agents.get(&agent);
+                if record.is_some_and(|record| {
+                    record.unreachable_ms.is_none() && !self.registry.is_agent_awaited(record)
+                }) {
                     self.schedule_unreachable(&agent);
                 }
             }

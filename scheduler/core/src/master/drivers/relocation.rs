@@ -118,7 +118,7 @@ pub(in crate::master) fn has_room(
     allocator.offerable_agents().filter(|agent| is_allowed(agent.id())).any(|agent| {
         let mut unused = agent.total().clone();
         if let Some(charges) = registry.charges.get(agent.id()) {
-            unused -= &charges.total;
+            unused = unused.saturating_sub(&charges.total);
         }
         shape.count_in(&unused) > 0
     })
