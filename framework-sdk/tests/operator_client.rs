@@ -4,8 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_proto::observation::{Cause, Subject};
 use tepui_sdk::leader_call::{CallError, Repeat};
-use tepui_sdk::lease::{Lease, LeaseLost};
+use tepui_sdk::lease::{Lease, LeaseLost, waits};
 use tepui_sdk::operator::{Client, OperatorError, Subscription};
 use tepui_sdk::state_store::{Cas, RegisterClient, RegisterError, VALUE_LIMIT_BYTES};
 use tepui_sdk::tepui::operator::{Call, DriverSpec, Response, response};
@@ -203,6 +204,29 @@ async fn a_fenced_lease_is_renewed_within_the_suspicion_timeout() {
     let keeping = lease(&master).timing(HOUR, HOUR).fenced(sender).keep();
     assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 5 }));
     assert_eq!(*suspicion_timeout.borrow(), Some(Duration::from_millis(500)));
+}
+
+#[tokio::test]
+async fn a_wait_is_reported_at_once_but_only_to_a_leader_that_takes_it() {
+    let sink = Subject::Service("sink:80".to_owned());
+    waits().record_wait(&sink, Cause::Port, HOUR);
+
+    let master = ScriptedMaster::start().await.unwrap();
+    let mut renewals = 0;
+    master.on_tepui(move |call, _| {
+        renewals += 1;
+        let observation = call.renew_lease.clone().unwrap().observation.unwrap_or_default();
+        let renewed = response::RenewLease {
+            valid: Some(!observation.waits.contains(&sink.to_wait(Cause::Port, 3_600_000))),
+            generation: Some(renewals),
+            takes_observations: Some(true),
+            ..Default::default()
+        };
+        Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
+    });
+
+    let keeping = lease(&master).timing(HOUR, HOUR).keep();
+    assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 2 }));
 }
 
 #[tokio::test]
