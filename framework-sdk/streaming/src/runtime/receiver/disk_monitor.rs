@@ -1,7 +1,7 @@
 //! Disk monitor: runs the operations on a receiver's WAL store, and ends the wait for them if the disk is broken.
 //!
 //! An operation that is slow or fails only starts probes, of this disk and of a few others. Those decide, because the
-//! time of an operation also depends on its size. An abandoned operation may still take effect, but is not acknowledged.
+//! time of an operation also depends on its size. An abandoned one may still take effect, but is not acknowledged.
 
 use std::convert::Infallible;
 use std::pin::pin;
