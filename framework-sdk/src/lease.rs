@@ -25,7 +25,7 @@ const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 const RENEWALS_PER_SUSPICION_TIMEOUT: u32 = 5;
 
-/// Returns the recorder whose waits this process's lease reports. Register writes are recorded automatically.
+/// Returns the recorder whose waits this process's lease reports. Register reads and writes are recorded automatically.
 pub fn waits() -> &'static Recorder {
     static RECORDER: LazyLock<Recorder> = LazyLock::new(|| Recorder::new(std::time::Instant::now));
     &RECORDER

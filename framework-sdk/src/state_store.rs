@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tepui_proto::observation::{Cause, Subject};
+use tepui_proto::observation::{Attempt, Cause, Subject};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -117,7 +117,13 @@ impl RegisterClient {
 
     /// Like [`Self::get`], but distinguishes an absent register from an empty one.
     pub async fn lookup(&self, key: &str) -> Result<RegisterEntry, RegisterError> {
-        self.reader().lookup(key).await
+        let attempt = waits().begin(Subject::Leader);
+        let entry = self.reader().lookup(key).await;
+        match &entry {
+            Err(RegisterError::Operator(error)) => end_wait(attempt, Some(error)),
+            _ => end_wait(attempt, None),
+        }
+        entry
     }
 
     /// Waits for a register to change; see [`RegisterReader::wait`].
@@ -186,12 +192,7 @@ impl RegisterClient {
     async fn write(&self, call: &Call) -> Result<Cas, RegisterError> {
         let attempt = waits().begin(Subject::Leader);
         let response = self.client.tepui_with(call, Some(&self.token), self.deadline()).await;
-        match &response {
-            Err(OperatorError::Call(CallError::Unreachable(_) | CallError::Unknown(_))) => {
-                attempt.fail(Cause::Link)
-            }
-            _ => attempt.succeed(),
-        }
+        end_wait(attempt, response.as_ref().err());
 
         let response = match response {
             Err(error) if self.client.is_fenced(&error) => {
@@ -211,6 +212,16 @@ impl RegisterClient {
 
     fn deadline(&self) -> Instant {
         Instant::now() + self.retry_timeout
+    }
+}
+
+/// A rejection is a response too.
+fn end_wait(attempt: Attempt, error: Option<&OperatorError>) {
+    match error {
+        Some(OperatorError::Call(CallError::Unreachable(_) | CallError::Unknown(_))) => {
+            attempt.fail(Cause::Link)
+        }
+        _ => attempt.succeed(),
     }
 }
 

@@ -31,7 +31,16 @@ pub(super) struct DriverRules {
     progress: BTreeMap<String, Progress>,
     histories: BTreeMap<String, MoveHistory>,
     /// By role, the earliest time of the next move.
-    next_move_ms: BTreeMap<(String, FaultScope), u64>,
+    next_move_ms: BTreeMap<String, u64>,
+    /// By role and outside service, the trial whose result other drivers wait for.
+    trials: BTreeMap<(String, Subject), Trial>,
+}
+
+#[derive(Debug)]
+struct Trial {
+    driver: String,
+    left_generation: u64,
+    until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -39,6 +48,8 @@ struct Progress {
     generation: u64,
     steps: Option<u64>,
     stepped_ms: u64,
+    /// Whether the leader has seen `steps` change.
+    has_stepped: bool,
     step_timeout_ms: Option<u64>,
 }
 
@@ -110,6 +121,7 @@ impl DriverRules {
             generation,
             steps: observation.steps,
             stepped_ms: unchanged.map_or(now_ms, |known| known.stepped_ms),
+            has_stepped: unchanged.map_or(!is_new, |known| known.has_stepped),
             step_timeout_ms: observation.step_timeout_ms,
         };
         self.progress.insert(name.to_owned(), progress);
@@ -126,13 +138,19 @@ impl DriverRules {
         self.histories.is_empty() && self.progress.values().all(|progress| progress.step_timeout_ms.is_none())
     }
 
+    pub(super) fn is_advancing(&self, now_ms: u64, name: &str) -> bool {
+        self.progress
+            .get(name)
+            .is_some_and(|known| known.has_stepped && now_ms < known.stepped_ms + MIN_STALL_MS)
+    }
+
     pub(super) fn avoided_hosts(&self, name: &str) -> Option<&BTreeSet<String>> {
         Some(&self.histories.get(name)?.last_move.as_ref()?.avoided_hosts)
     }
 
     pub(super) fn judge(&mut self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
         self.expire(round);
-        self.find_stalls(round, panel);
+        self.find_stalls(round);
 
         let cluster = round.cluster;
         let mut waiting = Vec::new();
@@ -152,7 +170,9 @@ impl DriverRules {
         }
 
         for (name, report, run) in &waiting {
-            panel.add_suspect(round.now_ms, Lead::Driver, &run.agent);
+            if report.waits.keys().any(|subject| FaultScope::of(subject) == FaultScope::Cluster) {
+                panel.add_suspect(round.now_ms, Lead::Driver, &run.agent);
+            }
             for peer in report.list_awaited_agents().filter(|peer| cluster.is_connected(peer)) {
                 panel.add_suspect(round.now_ms, Lead::Driver, &peer);
             }
@@ -183,6 +203,11 @@ impl DriverRules {
             cluster.find_run(name).is_some_and(|run| run.generation == known.generation)
         });
         self.next_move_ms.retain(|_, at_ms| now_ms < *at_ms);
+        self.trials.retain(|_, trial| {
+            let successor =
+                self.progress.get(&trial.driver).filter(|run| run.generation > trial.left_generation);
+            now_ms < trial.until_ms && !successor.is_some_and(|run| run.has_stepped)
+        });
 
         self.histories.retain(|name, history| {
             history.episodes.retain(|scope, episode| {
@@ -197,7 +222,7 @@ impl DriverRules {
         });
     }
 
-    fn find_stalls(&self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
+    fn find_stalls(&self, round: &mut Round<'_, impl Cluster>) {
         for (name, progress) in &self.progress {
             let waited_ms = round.now_ms - progress.stepped_ms;
             let is_overdue = progress.step_timeout_ms.is_some_and(|ms| waited_ms >= ms.max(MIN_STALL_MS));
@@ -206,8 +231,6 @@ impl DriverRules {
             }
 
             let Some(run) = round.cluster.find_run(name) else { continue };
-            panel.add_suspect(round.now_ms, Lead::Driver, &run.agent);
-
             let waits = round.evidence.drivers.get(name).into_iter().flat_map(|report| &report.waits);
             let longest = waits.max_by_key(|(_, wait)| wait.waited_ms);
             let subject = longest.map(|(subject, _)| subject.clone());
@@ -299,7 +322,8 @@ impl DriverRules {
             return Action::TriedElsewhere;
         }
 
-        let is_role_moving = self.next_move_ms.contains_key(&(run.role.to_owned(), scope));
+        let is_role_moving = self.next_move_ms.contains_key(run.role)
+            || self.trials.contains_key(&(run.role.to_owned(), subject.clone()));
         if is_role_moving || !history.pause.is_over(round.now_ms) || wait.waited_ms < min_wait_ms {
             return Action::Postponed;
         }
@@ -317,8 +341,15 @@ impl DriverRules {
     fn move_driver(&mut self, round: &mut Round<'_, impl Cluster>, complaint: &Complaint<'_>) {
         let Complaint { name, run, subject, wait, .. } = *complaint;
         let scope = FaultScope::of(subject);
-        let interval_ms = if scope == FaultScope::Outside { TRIAL_MS } else { MOVE_INTERVAL_MS };
-        self.next_move_ms.insert((run.role.to_owned(), scope), round.now_ms + interval_ms);
+        self.next_move_ms.insert(run.role.to_owned(), round.now_ms + MOVE_INTERVAL_MS);
+        if scope == FaultScope::Outside {
+            let trial = Trial {
+                driver: name.to_owned(),
+                left_generation: run.generation,
+                until_ms: round.now_ms + TRIAL_MS,
+            };
+            self.trials.insert((run.role.to_owned(), subject.clone()), trial);
+        }
 
         let history = self.histories.entry(name.to_owned()).or_default();
         history.pause.start(round.now_ms, FIRST_MOVE_PAUSE_MS);

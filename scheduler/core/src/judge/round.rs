@@ -147,6 +147,11 @@ impl Judge {
         &self.impaired
     }
 
+    /// Returns whether a driver has just completed a step.
+    pub(crate) fn is_advancing(&self, now_ms: u64, driver: &str) -> bool {
+        self.drivers.is_advancing(now_ms, driver)
+    }
+
     /// Returns the hosts from which a driver was recently moved.
     pub(crate) fn avoided_hosts(&self, driver: &str) -> Option<&BTreeSet<String>> {
         self.drivers.avoided_hosts(driver)

@@ -27,10 +27,12 @@ impl Supervisor {
 
     /// Replaces the drivers of an impaired host for which its wait is long enough.
     pub(crate) fn on_host_impaired(&mut self, cx: &mut Context<'_>, agent_id: &AgentId, waited_ms: u64) {
-        let registry = cx.registry;
-        let config = cx.config;
+        let Context { now, registry, config, judge, allocator, .. } = *cx;
         self.vacate(cx, agent_id, "its host is impaired", |driver| {
-            min_wait_ms(registry, config, driver).is_some_and(|min_ms| waited_ms >= min_ms)
+            let is_due = min_wait_ms(registry, config, driver).is_some_and(|min_ms| waited_ms >= min_ms);
+            // A driver that still works is better off here than in the queue.
+            let is_stuck = !judge.is_advancing(now.cluster_ms, driver.name());
+            is_due && (is_stuck || has_room(registry, allocator, driver, |other| other != agent_id))
         });
     }
 
