@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-/// Minimum size of a check in each direction: more than one Ethernet packet.
+/// Minimum size of a check in each direction: more than a packet of 1,500 bytes. Agents check jumbo frames.
 pub(crate) const CHECK_BYTES: usize = 2048;
 /// A peer that holds work up for less than this keeps it, as in the masters' judge.
 pub(crate) const TOLERATED_WAIT: Duration = Duration::from_secs(3);

@@ -53,7 +53,7 @@ const EXIT_TERMINATED: u8 = 143;
 
 /// By default, an agent sends SIGKILL three seconds after SIGTERM.
 const TERMINATION_GRACE: Duration = Duration::from_secs(2);
-/// The masters report a driver as stalled if its recovery and its first batch take longer.
+/// The masters report a driver as stalled if it needs longer to recover and to scan its source.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -232,7 +232,6 @@ pub(super) async fn run(
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
         never = Box::pin(observe_peers(job, &connected, waits())), if has_links => match never {},
-        never = Box::pin(observe_services(job, &stalls, waits())), if has_links => match never {},
     }
 }
 
@@ -336,8 +335,10 @@ async fn keep_lease_and_report(
     generation: u64,
     probe: FailPoint,
 ) -> u8 {
+    let has_other_hosts = !environment::own_address().await.is_loopback();
     tokio::select! {
         code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
+        never = Box::pin(observe_services(job, stalls, waits())), if has_other_hosts => match never {},
         never = stalls.run_reporter(&store, generation) => match never {},
         never = Box::pin(report_certificates(job, &store)) => match never {},
     }

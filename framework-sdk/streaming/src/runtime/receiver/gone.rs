@@ -52,11 +52,11 @@ pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
     let Input::Received(_) = &job.source.input else { return };
     let Some(agent) = status.agent_id.as_ref().map(v1::AgentId::value) else { return };
 
-    WalClient::of(job).custody().lost_agents.send_modify(|lost| {
-        if matches!(status.state(), v1::TaskState::TaskUnreachable | v1::TaskState::TaskUnknown) {
-            lost.insert(agent.to_owned());
+    WalClient::of(job).custody().unknown_agents.send_modify(|unknown| {
+        if status.state() == v1::TaskState::TaskUnknown {
+            unknown.insert(agent.to_owned());
         } else {
-            lost.remove(agent);
+            unknown.remove(agent);
         }
     });
     if status.state() != v1::TaskState::TaskGoneByOperator {

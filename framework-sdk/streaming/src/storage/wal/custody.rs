@@ -33,8 +33,8 @@ pub(crate) struct WalCustody {
     pub(crate) copied_agents: watch::Sender<BTreeSet<String>>,
     /// The receivers that respond, but cannot do their work.
     pub(crate) faults: watch::Sender<Vec<(WalEndpoint, ReceiverFault)>>,
-    /// The agents that the masters report as unreachable.
-    pub(crate) lost_agents: watch::Sender<BTreeSet<String>>,
+    /// The agents of unreachable disks that the masters do not know.
+    pub(crate) unknown_agents: watch::Sender<BTreeSet<String>>,
     /// By agent, the receivers whose last announcement was refused because the driver did not reach them.
     pub(crate) unadmitted_tasks: watch::Sender<BTreeMap<String, String>>,
     /// Wakes the keeper.

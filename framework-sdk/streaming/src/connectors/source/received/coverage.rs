@@ -77,25 +77,25 @@ fn has_all_replicas(roster: &Roster, listing: &WalListing, copies: u64) -> bool 
         && listing.wals.values().all(is_restored)
 }
 
-/// Describes the disks that hold the job up. A host that only the driver does not reach still has its records.
+/// Describes the disks that hold the job up. Only the masters can tell whether an agent of theirs is lost.
 pub(super) fn describe_unreachable(
     disks: &[WalEndpoint],
-    lost_agents: &BTreeSet<String>,
+    unknown_agents: &BTreeSet<String>,
     holds_watermark: bool,
 ) -> String {
     let hosts = Vec::from_iter(disks.iter().map(WalEndpoint::describe_host)).join(", ");
     let windows = if holds_watermark { "; no window closes until they return" } else { "" };
     let mut text = format!(
-        "the WALs on these agents are unreachable: {hosts}{windows}; restore those hosts, or their links and ports"
+        "the WALs on these agents are unreachable: {hosts}{windows}; check those hosts and `tepui status`"
     );
 
-    let lost = Vec::from_iter(
-        disks.iter().map(|disk| disk.agent.as_str()).filter(|agent| lost_agents.contains(*agent)),
+    let unknown = Vec::from_iter(
+        disks.iter().map(|disk| disk.agent.as_str()).filter(|agent| unknown_agents.contains(*agent)),
     );
-    if !lost.is_empty() {
+    if !unknown.is_empty() {
         text.push_str(&format!(
-            "; only if the disk of agent {} is lost for good, list it in `source.retired_agents` or mark it gone",
-            lost.join(" or ")
+            "; only if the disk of agent {} is lost for good, list it in `source.retired_agents`",
+            unknown.join(" or ")
         ));
     }
     text

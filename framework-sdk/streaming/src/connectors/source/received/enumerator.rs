@@ -437,7 +437,7 @@ impl WalEnumerator {
         } else {
             Some(describe_unreachable(
                 unreachable,
-                &self.client.custody().lost_agents.borrow(),
+                &self.client.custody().unknown_agents.borrow(),
                 holds_watermark,
             ))
         };
@@ -622,15 +622,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_agent_that_the_masters_have_lost_too_may_be_given_up() {
+    async fn only_an_agent_that_the_masters_do_not_know_may_be_given_up() {
         let mut enumerator = create_enumerator(2);
         let mut listing = list_servers(1, 2);
         listing.unreachable[0].address = "192.0.2.7:31000".to_owned();
 
         let outage = enumerator.describe_outage(&listing).unwrap();
-        assert!(outage.contains("192.0.2.7 (agent 0)") && !outage.contains("gone"), "{outage}");
+        assert!(outage.contains("192.0.2.7 (agent 0)") && !outage.contains("retired"), "{outage}");
 
-        enumerator.client.custody().lost_agents.send_replace(BTreeSet::from(["1".to_owned()]));
+        enumerator.client.custody().unknown_agents.send_replace(BTreeSet::from(["1".to_owned()]));
         let outage = enumerator.describe_outage(&listing).unwrap();
         assert!(outage.contains("only if the disk of agent 1 is lost for good"), "{outage}");
     }

@@ -14,8 +14,10 @@ use crate::runtime::probe::Probe;
 use crate::storage::register::RegisterStore;
 use crate::storage::stall::StallReason;
 
-/// The masters report a driver as stalled if a turn is this much later than its interval and its last turn explain.
+/// The masters report a driver as stalled if a turn is this much later than its interval and its input explain.
 const STEP_TIMEOUT: Duration = Duration::from_secs(12);
+/// The slowest pace that is expected of a batch.
+const MIN_RECORDS_PER_SECOND: u64 = 1_000;
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Runs batches until the input has ended.
@@ -33,7 +35,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             // A scan that finds nothing is progress, unless input may be out of reach.
             let is_blocked = self.stalls.has_error(&[StallReason::Source, StallReason::Receivers]);
             if self.register.committed.batch > last_batch || !is_blocked {
-                waits().record_step(Some(STEP_TIMEOUT + interval + 2 * started.elapsed()));
+                waits().record_step(Some(STEP_TIMEOUT + interval + started.elapsed()));
             }
 
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
@@ -66,6 +68,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             schedule.record_empty_scan(started, Instant::now());
             return Ok(());
         };
+
+        let last_ms = self.register.stats.last().map_or(0, |stats| stats.ms);
+        let expected =
+            Duration::from_secs(plan.records / MIN_RECORDS_PER_SECOND) + Duration::from_millis(last_ms);
+        waits().record_step(Some(STEP_TIMEOUT + 2 * expected));
 
         let bad_records = self.register.totals.bad_records;
         Box::pin(self.run_batch(plan)).await?;

@@ -142,6 +142,7 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
     let mut passed: BTreeMap<String, u32> = BTreeMap::new();
     loop {
         let mut peers = connected.peers.borrow().clone();
+        let is_isolated = peers.iter().all(|peer| peer.contact != Contact::Responds);
         peers.retain(|peer| peer.contact != Contact::Responds);
         let results = join_all(peers.iter().map(|peer| is_agent_reachable(client, peer))).await;
 
@@ -158,6 +159,10 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
             }
         }
 
+        // Several receivers do not freeze at once, so it is the ports of this host that are closed.
+        if is_isolated && passed.len() > 1 {
+            stuck.clear();
+        }
         connected.stuck_receivers.send_replace(stuck);
         sleep(HOST_CHECK_INTERVAL).await;
     }

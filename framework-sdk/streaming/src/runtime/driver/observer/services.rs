@@ -1,7 +1,7 @@
 //! Observations of what a driver uses outside the cluster: the servers of its sink and source, and shared directories.
 //!
 //! A long request may just be large, and a new driver would have to repeat it. So a wait only starts a probe, and is
-//! reported if that fails too, or if the requests have been failing for long.
+//! reported if that fails too, if the request has hung and then failed, or if requests have been failing for long.
 
 use std::convert::Infallible;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use tokio_postgres::config::Host;
 
 use crate::language::job::{Input, Job, SinkTarget};
 use crate::storage::StorageLocation;
-use crate::storage::liveness::check_within;
+use crate::storage::liveness::{TOLERATED_WAIT, check_within};
 use crate::storage::stall::{StallReason, StallTracker};
 
 /// How long a request may take before its service is probed.
@@ -50,7 +50,7 @@ struct Service {
 /// Reports the services while polled.
 pub(crate) async fn observe_services(job: &Job, stalls: &StallTracker, recorder: &Recorder) -> Infallible {
     let services = list_services(job);
-    join_all(services.iter().map(|service| service.observe(stalls, recorder))).await;
+    join_all(services.iter().map(|service| service.observe(&job.name, stalls, recorder))).await;
     std::future::pending().await
 }
 
@@ -117,25 +117,35 @@ fn probe_url(url: &reqwest::Url) -> ServiceProbe {
 }
 
 impl Service {
-    async fn observe(&self, stalls: &StallTracker, recorder: &Recorder) {
+    async fn observe(&self, job: &str, stalls: &StallTracker, recorder: &Recorder) {
         loop {
             match PROBE_DELAY.checked_sub(stalls.find_longest(self.reasons)) {
                 Some(rest) if !rest.is_zero() => sleep(rest).await,
-                _ => self.follow_wait(stalls, recorder).await,
+                _ => self.follow_wait(job, stalls, recorder).await,
             }
         }
     }
 
     /// Probes the service for as long as the driver waits for it.
-    async fn follow_wait(&self, stalls: &StallTracker, recorder: &Recorder) {
+    async fn follow_wait(&self, job: &str, stalls: &StallTracker, recorder: &Recorder) {
         let name = match &self.probe {
             ServiceProbe::Connect(addresses) => addresses.join(","),
-            _ => format!("its {}", self.key),
+            _ => format!("the {} of {job}", self.key),
         };
         let subject = Subject::Service(name);
+        let mut has_hung = false;
         while stalls.find_longest(self.reasons) >= PROBE_DELAY {
             let attempt = recorder.begin(subject.clone());
-            match self.run_probe(stalls).await {
+            let result = self.run_probe().await;
+
+            let waited = stalls.find_longest(self.reasons);
+            let has_error = self.counts_errors() && stalls.has_error(self.reasons);
+            has_hung = waited >= TOLERATED_WAIT && (has_hung || !has_error);
+            match result {
+                Ok(()) if has_error && (has_hung || waited >= ERROR_TIMEOUT) => {
+                    drop(attempt);
+                    recorder.record_wait(&subject, Cause::Link, waited);
+                }
                 Ok(()) => attempt.succeed(),
                 Err(cause) => attempt.fail(cause),
             }
@@ -144,7 +154,12 @@ impl Service {
         recorder.record_reached(&subject);
     }
 
-    async fn run_probe(&self, stalls: &StallTracker) -> Result<(), Cause> {
+    /// A source also waits for reasons that no other host would change.
+    fn counts_errors(&self) -> bool {
+        !self.reasons.contains(&StallReason::Source)
+    }
+
+    async fn run_probe(&self) -> Result<(), Cause> {
         match &self.probe {
             ServiceProbe::Connect(addresses) => {
                 let attempts = Vec::from_iter(addresses.iter().map(|address| Box::pin(connect(address))));
@@ -155,16 +170,10 @@ impl Service {
                 let is_written = matches!(self.probe, ServiceProbe::Write(_));
                 // A directory that returns errors ends the driver, so only one that hangs needs the judge.
                 drop(spawn_blocking(move || touch(dir, is_written)).await);
-                return Ok(());
             }
             ServiceProbe::Errors => {}
         }
-
-        // A source also waits for reasons that no other host would change.
-        let keeps_failing = self.reasons != [StallReason::Source]
-            && stalls.find_longest(self.reasons) >= ERROR_TIMEOUT
-            && stalls.has_error(self.reasons);
-        if keeps_failing { Err(Cause::Link) } else { Ok(()) }
+        Ok(())
     }
 }
 
@@ -189,6 +198,25 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_hangs_and_fails_is_reported_long_before_quick_errors() {
+        for (error_after, reported_after) in [(1, 31), (6, 7)] {
+            let service = Service { key: "sink", probe: ServiceProbe::Errors, reasons: &[StallReason::Sink] };
+            let recorder = Recorder::new(|| tokio::time::Instant::now().into_std());
+            let stalls = StallTracker::default();
+            let mut observing = Box::pin(service.observe("job", &stalls, &recorder));
+
+            stalls.begin(StallReason::Sink);
+            for second in 1..=reported_after {
+                tokio::time::timeout(Duration::from_millis(999), &mut observing).await.unwrap_err();
+                assert_eq!(recorder.observe().waits.len(), usize::from(second == reported_after), "{second}");
+                if second == error_after {
+                    stalls.set(StallReason::Sink, Some("failed"));
+                }
+            }
+        }
+    }
+
     #[tokio::test]
     async fn a_slow_sink_is_reported_only_if_it_accepts_no_connection() {
         let socket = TcpSocket::new_v4().unwrap();
@@ -199,11 +227,9 @@ mod tests {
         assert_eq!(probe, ServiceProbe::Connect(vec![address]));
 
         let service = Service { key: "sink", probe, reasons: &[StallReason::Sink] };
-        let stalls = StallTracker::default();
-        stalls.begin(StallReason::Sink);
-        assert_eq!(service.run_probe(&stalls).await, Err(Cause::Port));
+        assert_eq!(service.run_probe().await, Err(Cause::Port));
 
         let _listener = socket.listen(8).unwrap();
-        assert_eq!(service.run_probe(&stalls).await, Ok(()));
+        assert_eq!(service.run_probe().await, Ok(()));
     }
 }
