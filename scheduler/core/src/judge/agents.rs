@@ -219,8 +219,13 @@ fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, Rep
         !round.share_host(one, other) && reaches(one, other) && reaches(other, one)
     };
 
+    // A disk can hold up an agent's responses, and its own rule tells a fault from an overload.
+    broken.retain(|agent, _| {
+        evidence.agents.get(agent).is_some_and(|report| !report.waits.contains_key(&Subject::OwnDisk))
+    });
+
     let mut cut_off = BTreeMap::new();
-    for (agent, peers) in broken.into_iter().filter(|(agent, _)| evidence.agents.contains_key(agent)) {
+    for (agent, peers) in broken {
         let some_peers = || peers.iter().take(MAX_BROKEN_PEERS);
         if let Some((_, wait)) =
             some_peers().find(|(one, _)| some_peers().any(|(other, _)| are_linked(one, other)))
