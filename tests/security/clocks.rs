@@ -1,4 +1,4 @@
-//! Wrong wall clocks in a secure cluster of three masters and an agent. A preloaded library shifts them.
+//! Wrong wall clocks in a secure cluster of masters and one agent. A preloaded library shifts them.
 
 use std::fs;
 
@@ -25,10 +25,10 @@ struct SkewedCluster {
 
 impl SkewedCluster {
     /// The offsets are those of the masters, and then of the agent.
-    async fn start(offsets_s: [i64; 4]) -> Result<Self> {
+    async fn start<const HOSTS: usize>(offsets_s: [i64; HOSTS]) -> Result<Self> {
         let clocks = tempfile::tempdir()?;
         let library = build_library(clocks.path())?;
-        let mut options = Options { secure: true, ..harness::stable_options(TEPUI, 3, 1) };
+        let mut options = Options { secure: true, ..harness::stable_options(TEPUI, HOSTS - 1, 1) };
         for (host, offset_s) in offsets_s.into_iter().enumerate() {
             let file = clocks.path().join(host.to_string());
             write_offset(&file, offset_s)?;
@@ -117,4 +117,16 @@ async fn a_cluster_recovers_unaided_after_most_masters_had_a_wrong_clock() -> Re
         cluster.wait_for_run(offset_s).await?;
     }
     cluster.wait_for_wrong_clocks(0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_master_does_not_pass_on_a_time_that_no_agent_confirms() -> Result<()> {
+    if !require(Prerequisite::Program("cc")) {
+        return Ok(());
+    }
+
+    let cluster = SkewedCluster::start([DAY_S, 0]).await?;
+    cluster.test.run(&["job", "run", "tick.toml"]).await?;
+    cluster.wait_for_wrong_clocks(1).await?;
+    cluster.wait_for_run(0).await
 }

@@ -13,7 +13,9 @@ use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{Call, Event, call};
 use tepui_proto::wire;
-use tepui_std_ext::clock::{RoundTrip, SKEW_HEADER, TIME_HEADER, host_skew_ms, uptime_ms};
+use tepui_std_ext::clock::{
+    PROPOSED_TIME_HEADER, RoundTrip, SKEW_HEADER, TIME_HEADER, reported_skew_ms, uptime_ms,
+};
 use tokio::sync::{mpsc, watch};
 
 use super::candidates::{MasterCandidates, address_of};
@@ -318,7 +320,7 @@ impl Session<'_> {
         if let Some(stream_id) = stream_id {
             request = request.header(STREAM_ID_HEADER, stream_id);
         }
-        if let Some(skew_ms) = host_skew_ms() {
+        if let Some(skew_ms) = reported_skew_ms() {
             request = request.header(SKEW_HEADER, skew_ms);
         }
 
@@ -329,6 +331,8 @@ impl Session<'_> {
             sent.inspect_err(|error| self.security.observe_error(error)).map_err(LinkError::Request)?;
         if let Some(time) = response.headers().get(TIME_HEADER) {
             RoundTrip::since(sent_ms).learn_time(time.as_bytes());
+        } else if let Some(time) = response.headers().get(PROPOSED_TIME_HEADER) {
+            RoundTrip::since(sent_ms).note_proposal(time.as_bytes());
         }
 
         // No task may start before the leader's policy is in effect. Later changes are applied in the background.

@@ -13,7 +13,9 @@ use nix::time::{ClockId, clock_gettime};
 
 /// Response header in which the leader gives the agreed time, in Unix milliseconds.
 pub const TIME_HEADER: &str = "tepui-time";
-/// Request header in which an agent gives its [`host_skew_ms`].
+/// Replaces it while a single master waits for the agents' clocks to confirm its time.
+pub const PROPOSED_TIME_HEADER: &str = "tepui-proposed-time";
+/// Request header in which an agent gives its [`reported_skew_ms`].
 pub const SKEW_HEADER: &str = "tepui-skew";
 /// Variable in which an agent whose clock is wrong gives the agreed origin to its tasks.
 pub const ORIGIN_VARIABLE: &str = "TEPUI_BOOT_TIME_MS";
@@ -30,6 +32,8 @@ static AGREED_ORIGIN_MS: LazyLock<AtomicI64> = LazyLock::new(|| {
     let inherited = std::env::var(ORIGIN_VARIABLE).ok();
     AtomicI64::new(inherited.as_deref().and_then(parse_ms).unwrap_or(UNKNOWN))
 });
+
+static PROPOSED_ORIGIN_MS: AtomicI64 = AtomicI64::new(UNKNOWN);
 
 /// A task belongs to one cluster. Any other program that uses the SDK may call several.
 static FOLLOWS_LEADER: LazyLock<AtomicBool> =
@@ -98,6 +102,14 @@ pub fn host_skew_ms() -> Option<i64> {
     Some(host_origin_ms() - agreed_ms)
 }
 
+/// Returns how far this host's clock is ahead of the leader's time, even if that is only proposed.
+pub fn reported_skew_ms() -> Option<i64> {
+    match PROPOSED_ORIGIN_MS.load(Ordering::Relaxed) {
+        UNKNOWN => host_skew_ms(),
+        proposed_ms => Some(host_origin_ms() - proposed_ms),
+    }
+}
+
 /// Returns whether this host's clock is known to differ from the agreed time.
 pub fn is_host_skewed() -> bool {
     host_skew_ms().is_some_and(|skew_ms| skew_ms != 0)
@@ -151,6 +163,14 @@ impl RoundTrip {
         {
             let assumed_ms = agreed_origin_ms().unwrap_or_else(host_origin_ms);
             AGREED_ORIGIN_MS.store(self.fit_origin(assumed_ms, reading_ms), Ordering::Relaxed);
+            PROPOSED_ORIGIN_MS.store(UNKNOWN, Ordering::Relaxed);
+        }
+    }
+
+    /// Notes the value of a [`PROPOSED_TIME_HEADER`], without adopting it.
+    pub fn note_proposal(self, header: &[u8]) {
+        if let Some(reading_ms) = str::from_utf8(header).ok().and_then(parse_ms) {
+            PROPOSED_ORIGIN_MS.store(self.fit_origin(host_origin_ms(), reading_ms), Ordering::Relaxed);
         }
     }
 }

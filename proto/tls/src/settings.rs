@@ -14,8 +14,8 @@ use webpki::KeyUsage;
 
 use crate::certificate::parse_certificates;
 use crate::files::normalize_pem;
-use crate::verify::{CertificateRejection, PROVIDER, TrustStore, read_expiry_clock};
-use crate::{Ca, CertificateInfo, Digest, Host, HostKind, Identity, PrivateKey, Result, TlsError};
+use crate::verify::{CertificateRejection, PROVIDER, TrustStore};
+use crate::{Ca, CertificateInfo, Digest, Host, HostKind, Identity, PrivateKey, Result, TlsError, unix_now};
 
 /// Security mode of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -171,7 +171,7 @@ impl Tls {
     /// Returns whether a host that was verified earlier would still be accepted.
     pub fn is_current(&self, host: &Host) -> bool {
         let settings = self.0.load();
-        read_expiry_clock() <= host.not_after
+        unix_now() <= host.not_after
             && settings.trusted.pins.iter().any(|pin| *pin == host.ca || *pin == host.issuer)
     }
 

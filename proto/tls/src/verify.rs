@@ -108,7 +108,7 @@ impl TrustStore {
 }
 
 /// Returns the time by which certificates expire. A process whose agreed time is outdated must still reach the masters
-/// to learn a better one, so the host's clock has to confirm an expiry.
-pub(crate) fn read_expiry_clock() -> u64 {
+/// to learn a better one, so the host's clock has to confirm an expiry. Servers also ask `Tls::is_current`.
+fn read_expiry_clock() -> u64 {
     unix_time().min(host_time()).as_secs()
 }

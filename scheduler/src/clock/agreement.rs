@@ -15,7 +15,7 @@ pub(super) struct ClockSurvey {
     pub(super) origins_ms: Vec<i64>,
     /// The agreed times that other masters keep.
     pub(super) kept_origins_ms: Vec<i64>,
-    /// The clocks of most agents still show the agreed time.
+    /// The clocks of at least half of the agents still show the agreed time.
     pub(super) agents_confirm: bool,
 }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 
 use tepui_scheduler_core::ids::AgentId;
 use tepui_std_ext::clock::MAX_SKEW_MS;
 use tepui_std_ext::sync::lock;
 
-use super::agreement::find_majority;
+use super::agreement::{AGREEMENT_MS, find_majority};
 
 /// Hosts of earlier releases have no entry, and only the leader has those of agents.
 #[derive(Default)]
@@ -16,6 +17,8 @@ pub(crate) struct ClockSkews {
     pub(super) agents: Mutex<BTreeMap<AgentId, i64>>,
     /// What to subtract from every skew, because most agents agree with each other and not with a single master.
     pub(super) bias_ms: Mutex<i64>,
+    /// Other clocks have confirmed this master's time, so that others may adopt it.
+    pub(super) is_confirmed: AtomicBool,
 }
 
 impl ClockSkews {
@@ -33,10 +36,16 @@ impl ClockSkews {
         lock(&self.agents).insert(agent, skew_ms);
     }
 
-    /// Returns the skew that a majority has, among the agents and `others` further hosts.
-    pub(super) fn find_common_agent_skew(&self, others: usize) -> Option<i64> {
+    /// Returns how many agents' clocks show this master's time, and how many are known.
+    pub(super) fn count_agreeing_agents(&self) -> (usize, usize) {
+        let agents = lock(&self.agents);
+        (agents.values().filter(|skew_ms| skew_ms.unsigned_abs() <= AGREEMENT_MS).count(), agents.len())
+    }
+
+    /// Returns the skew that a majority has, among the agents and a single master.
+    pub(super) fn find_common_agent_skew(&self) -> Option<i64> {
         let skews_ms: Vec<i64> = lock(&self.agents).values().copied().collect();
-        find_majority(&skews_ms, skews_ms.len() + others)
+        find_majority(&skews_ms, skews_ms.len() + 1)
     }
 
     fn list_wrong<K: Clone>(&self, skews: &Mutex<BTreeMap<K, i64>>) -> Vec<(K, i64)> {

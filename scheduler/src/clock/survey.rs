@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::response::Response;
 use futures::future::join_all;
 use hyper::header::HeaderValue;
 use reqwest::Client;
-use tepui_std_ext::clock::{self, RoundTrip, TIME_HEADER};
+use tepui_std_ext::clock::{self, PROPOSED_TIME_HEADER, RoundTrip, TIME_HEADER};
 use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
@@ -50,7 +51,9 @@ pub(crate) fn add_headers(app: &App, route: Option<Route>, response: &mut Respon
     }
 
     if let Some(time_ms) = clock::agreed_time_ms() {
-        headers.insert(TIME_HEADER, HeaderValue::from(time_ms));
+        let is_confirmed = app.stats.clocks.is_confirmed.load(Ordering::Relaxed);
+        let name = if is_confirmed { TIME_HEADER } else { PROPOSED_TIME_HEADER };
+        headers.insert(name, HeaderValue::from(time_ms));
     }
 }
 
@@ -123,13 +126,13 @@ fn forget_absent_agents(app: &App) {
 fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap<u64, ClockReading>) {
     let skews = &app.stats.clocks;
     let voters = app.replica.voters();
-    let find_agent_skew =
-        |others| if voters.len() == 1 { skews.find_common_agent_skew(others) } else { None };
+    let is_single = voters.len() == 1;
+    let (agreeing, known) = skews.count_agreeing_agents();
     let survey = ClockSurvey {
         voters: voters.len(),
         origins_ms: voters.keys().filter_map(|id| Some(readings.get(id)?.host_ms)).collect(),
         kept_origins_ms: readings.values().filter_map(|reading| reading.agreed_ms).collect(),
-        agents_confirm: find_agent_skew(0).is_some_and(|skew_ms| skew_ms.unsigned_abs() <= AGREEMENT_MS),
+        agents_confirm: agreeing > 0 && 2 * agreeing >= known,
     };
 
     let agreed_ms = agreement.update(&survey, clock::uptime_ms());
@@ -141,10 +144,21 @@ fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap
             lock(&skews.agents).clear();
         }
         clock::set_agreed_origin(origin_ms);
+
+        // A single master may have started with a wrong clock, which must not spread.
+        if !skews.is_confirmed.load(Ordering::Relaxed) {
+            let registry = &app.applied_state.latest().registry;
+            let agents = registry.agents.values().filter(|agent| agent.unreachable_ms.is_none()).count();
+            skews.is_confirmed.store(!is_single || 2 * agreeing > agents, Ordering::Relaxed);
+        }
     }
 
-    let reference_ms = agreed_ms.or(find_median(&survey.origins_ms)).unwrap_or_else(clock::host_origin_ms);
-    let bias_ms = find_agent_skew(1).unwrap_or(0);
+    let reference_ms = agreed_ms.unwrap_or_else(|| match survey.origins_ms[..] {
+        // Either may be wrong, so both are reported.
+        [first_ms, second_ms] => first_ms.midpoint(second_ms),
+        _ => find_median(&survey.origins_ms).unwrap_or_else(clock::host_origin_ms),
+    });
+    let bias_ms = if is_single { skews.find_common_agent_skew().unwrap_or(0) } else { 0 };
     *lock(&skews.masters) =
         readings.iter().map(|(id, reading)| (*id, reading.host_ms - reference_ms)).collect();
     *lock(&skews.bias_ms) = bias_ms;

@@ -80,12 +80,12 @@ impl JobScheduler {
         Ok(Self { context, jobs, changed, saved_record, ..Self::default() })
     }
 
-    /// Takes back the schedules that a wrong clock has moved ahead. Call it after [`Self::recover`], if the masters
-    /// have confirmed the time.
+    /// Takes back the schedules that a wrong clock has moved ahead. Call it once the masters have confirmed the time.
     pub fn rewind_schedules(&mut self) {
         for job in self.jobs.values_mut() {
             job.rewind_schedule(self.context.now_ms);
         }
+        self.changed.extend(self.jobs.keys().cloned());
     }
 
     /// Returns the current version of a job.

@@ -19,7 +19,7 @@ use tepui_sdk::scheduler::{DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::state_store::{Cas, RegisterClient, RegisterError};
 use tepui_sdk::tepui::operator::{RegisterWrite, RelayedMessage};
 use tepui_sdk::v1;
-use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::clock::{agreed_time_ms, unix_time_ms};
 use tracing::{info, warn};
 
 use super::CommandRequest;
@@ -81,10 +81,15 @@ impl EventLoop {
         let mut receiving = receive(receiver).boxed();
         let mut reading = FuturesUnordered::new();
         let mut calls = Vec::new();
+        let mut knows_time = false;
 
         loop {
             let now_ms = unix_time_ms();
             self.steps.check()?;
+            if !knows_time && agreed_time_ms().is_some() {
+                knows_time = true;
+                self.scheduler.rewind_schedules();
+            }
 
             // Such an update is not acknowledged yet, so a successor of this driver would get it again.
             for status in take(&mut self.failures).into_iter().map(Box::new) {

@@ -15,7 +15,7 @@ use tepui_sdk::scheduler::Driver;
 use tepui_sdk::state_store::RegisterClient;
 use tepui_sdk::tepui::operator::{Call, DriverSpec, call};
 use tepui_sdk::v1;
-use tepui_std_ext::clock::{agreed_time_ms, unix_time_ms};
+use tepui_std_ext::clock::unix_time_ms;
 
 use super::clock::StepDetector;
 use super::event_loop::EventLoop;
@@ -68,10 +68,7 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
     tracing::info!(registers = entries.len(), generation, "recovering the jobs");
     let records = entries.into_iter().map(|entry| (entry.key, entry.value.unwrap_or_default())).collect();
     let steps = StepDetector::start();
-    let mut scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
-    if agreed_time_ms().is_some() {
-        scheduler.rewind_schedules();
-    }
+    let scheduler = JobScheduler::recover(config, records, unix_time_ms()).context("recover the jobs")?;
 
     let (driver, handle, events) = Driver::builder(framework)
         .masters(environment.masters.clone())
