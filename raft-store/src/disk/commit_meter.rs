@@ -11,6 +11,8 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(10);
 /// A commit is part of a stall if it takes this many times the configured limit of a slow sync.
 const STALL_FACTOR: u32 = 3;
+/// A completed commit adds at most this to a run, so that a pause and the backlog after it are no stall.
+const MAX_RUN_STEP: Duration = Duration::from_secs(1);
 
 /// Recent latency of a member's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +57,7 @@ impl CommitMeter {
         self.finished_at = Some(now);
 
         let is_slow = !self.slow_sync.is_zero() && latency >= self.slow_sync.saturating_mul(STALL_FACTOR);
-        self.slow_run = if is_slow { self.slow_run + latency } else { Duration::ZERO };
+        self.slow_run = if is_slow { self.slow_run + latency.min(MAX_RUN_STEP) } else { Duration::ZERO };
 
         self.current.commits = self.current.commits.saturating_add(1);
         self.current.time += latency;
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_an_unbroken_run_of_slow_commits_adds_up() {
-        assert_eq!(measure_stall_ms(100, &[2_000, 300, 700], Duration::ZERO), 3_000);
+        assert_eq!(measure_stall_ms(100, &[2_000, 300, 700], Duration::ZERO), 2_000);
         assert_eq!(measure_stall_ms(100, &[2_000, 299, 700], Duration::ZERO), 700);
         assert_eq!(measure_stall_ms(100, &[2_000, 300, 700], PERIOD), 0);
         assert_eq!(measure_stall_ms(0, &[2_000, 300, 700], Duration::ZERO), 0);

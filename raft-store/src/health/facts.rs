@@ -26,7 +26,7 @@ pub struct Health {
 pub struct MemberHealth {
     /// Its most serious fault. A wait becomes a fault after three seconds.
     pub fault: Option<Fault>,
-    /// How long it has had a fault, including that wait.
+    /// How long it has had a fault, including any such wait.
     pub fault_age: Duration,
     /// Whether it has answered or sent a probe within three seconds.
     pub responds: bool,
@@ -122,7 +122,7 @@ impl fmt::Display for Fault {
             Fault::DiskFailed => "a write to its disk has failed",
             Fault::DiskFull => "its disk is nearly full",
             Fault::DiskSlow => "its disk is slow",
-            Fault::LargePackets => "its link drops large packets (MTU)",
+            Fault::LargePackets => "its link drops large packets (MTU) or loses many",
             Fault::Partitioned => "its link to some of its peers is down",
             Fault::ClientsCutOff => "its link to most of its clients is down",
             Fault::PortBlocked => "it runs, but its peer port is blocked",

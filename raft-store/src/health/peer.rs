@@ -136,7 +136,12 @@ impl PeerRecord {
 
     pub(super) fn responds(&self, now: Duration) -> bool {
         let heard_at = self.responded_at.max(self.report.as_ref().map(|(at, _)| *at));
-        heard_at.is_some_and(|at| now.saturating_sub(at) < FAULT_AFTER)
+        !self.has_exited() && heard_at.is_some_and(|at| now.saturating_sub(at) < FAULT_AFTER)
+    }
+
+    /// Returns whether it refuses connections, and has sent nothing since it last accepted one.
+    pub(super) fn has_exited(&self) -> bool {
+        self.failure == Some(Fault::Stopped) && self.report.as_ref().map(|(at, _)| *at) <= self.silent_since
     }
 
     /// Returns whether small messages get through.

@@ -13,8 +13,10 @@ use crate::disk::commit_meter::DiskLatency;
 
 /// A disk counts as better only if it is this many times faster.
 const DISK_ADVANTAGE: u32 = 4;
-/// How long a complaint about the leader is acted on and shown.
+/// How long a complaint about the leader is acted on.
 const COMPLAINT_LIFETIME: Duration = Duration::from_secs(10);
+/// How long it is shown as a fault of that replica.
+const ACCUSATION_LIFETIME: Duration = Duration::from_secs(20);
 /// How long a leader that was complained about avoids leading. It cannot tell when its clients reach it again.
 const AVOIDANCE_TIME: Duration = Duration::from_secs(60);
 /// That time doubles while the complaints recur, up to this.
@@ -209,7 +211,7 @@ impl HealthTable {
     }
 
     pub(crate) fn build_report(&self) -> HealthReport {
-        let was_accused = self.accused_at.is_some_and(|at| self.now - at < COMPLAINT_LIFETIME);
+        let was_accused = self.accused_at.is_some_and(|at| self.now - at < ACCUSATION_LIFETIME);
         let reached = self.peers.iter().filter(|(_, peer)| peer.is_reached(self.now));
         let link_faults = self.peers.keys().filter_map(|id| Some((*id, self.find_link_fault(*id)?)));
 
@@ -245,7 +247,7 @@ impl HealthTable {
 
         if let Some(shown) = self.shown.get(&id) {
             member.fault = Some(shown.fault);
-            member.fault_age = self.now - shown.since + FAULT_AFTER;
+            member.fault_age = self.now - shown.since;
         }
         member
     }
@@ -256,8 +258,12 @@ impl HealthTable {
 
         for id in self.local.members.clone() {
             let Some(fault) = self.find_fault(id) else { continue };
-            let mut shown =
-                previous.remove(&id).unwrap_or(ShownFault { fault, since: now, confirmed_at: now });
+            let waited = match self.peers.get(&id) {
+                Some(peer) if peer.has_exited() => peer.silence(now),
+                _ => FAULT_AFTER,
+            };
+            let since = now.saturating_sub(waited);
+            let mut shown = previous.remove(&id).unwrap_or(ShownFault { fault, since, confirmed_at: now });
 
             // The links to a member return one by one, which looks like another fault for a moment.
             if shown.fault == fault || now - shown.confirmed_at >= FAULT_AFTER {
@@ -280,6 +286,7 @@ impl HealthTable {
         }
         match self.find_link_fault(id) {
             Some(fault) if self.own_fault() != Some(fault) => Some(fault),
+            _ if peer.has_exited() => Some(Fault::Stopped),
             _ => peer.last_fault(),
         }
     }

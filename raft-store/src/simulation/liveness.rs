@@ -261,7 +261,7 @@ fn a_fault_of_a_standby_is_named_and_moves_nothing() {
                 _ => cluster.world.start_fault(Injected::Pause(standby), FOREVER_MS),
             }
 
-            cluster.expect_same_leader(6_000);
+            cluster.expect_same_leader(7_000);
             cluster.expect_faults(cluster.leader, &[(standby, fault)]);
         });
     }
