@@ -10,6 +10,8 @@ use tepui_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::Error;
+
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Set for the Spark drivers and executors of every release.
 const SPARK_MARKER: &str = "TEPUI_SPARK_VERSION";
@@ -19,13 +21,16 @@ const SPARK_PORT_OPTIONS: &str = "TEPUI_SPARK_PORT_OPTIONS";
 const SPARK_SUBMIT_OPTIONS: &str = "SPARK_SUBMIT_OPTS";
 
 /// Returns the longest part of the range that the agent does not offer. An agent on loopback has none by default.
+///
+/// # Errors
+/// If the agent offers a port of a configured range.
 pub(crate) fn select(
     configured: Option<InternalPorts>,
     ip: IpAddr,
     resources: &[v1::Resource],
-) -> Option<InternalPorts> {
+) -> Result<Option<InternalPorts>, Error> {
     if configured.is_none() && ip.is_loopback() {
-        return None;
+        return Ok(None);
     }
 
     let wanted = configured.unwrap_or(InternalPorts::DEFAULT);
@@ -36,6 +41,11 @@ pub(crate) fn select(
     let longest = free.iter().max_by_key(|(first, last)| last - first);
     let selected =
         longest.and_then(|(first, last)| InternalPorts::new(first.try_into().ok()?, last.try_into().ok()?));
+    if configured.is_some() && selected != configured {
+        return Err(Error::Config(format!(
+            "--internal-ports {wanted} overlaps the offered ports {offered}; change it or the ports of --resources"
+        )));
+    }
     if selected.is_none() {
         tracing::warn!(
             range = %wanted,
@@ -43,7 +53,7 @@ pub(crate) fn select(
              --internal-ports to another range"
         );
     }
-    selected
+    Ok(selected)
 }
 
 /// Listens on the last free port of the range, and closes every connection. Returns the port.
@@ -115,8 +125,14 @@ mod tests {
         ];
         for (ip, offered, expected) in cases {
             let resources = Resources::parse(offered).unwrap().to_proto();
-            assert_eq!(select(None, ip.parse().unwrap(), &resources), expected, "{offered}");
+            assert_eq!(select(None, ip.parse().unwrap(), &resources).unwrap(), expected, "{offered}");
         }
+    }
+
+    #[test]
+    fn a_configured_range_may_not_be_offered() {
+        let resources = Resources::parse("ports:[31000-32001]").unwrap().to_proto();
+        assert!(select(Some(InternalPorts::DEFAULT), [127, 0, 0, 1].into(), &resources).is_err());
     }
 
     #[test]

@@ -94,7 +94,7 @@ impl Server {
 
         let (handle, receivers) = LoopHandle::new();
         let tracker = TaskTracker::new();
-        let internal_ports = crate::internal_ports::select(config.internal_ports, host, &info.resources);
+        let internal_ports = crate::internal_ports::select(config.internal_ports, host, &info.resources)?;
         let config = Config { internal_ports, ..config };
         let startup = Startup {
             advertised: SocketAddr::new(host, address.port()),

@@ -378,9 +378,9 @@ impl Transport {
     }
 }
 
-/// Returns whether this process is a supervised driver or one of its tasks.
+/// Returns whether this process is a supervised driver or a stream's executor.
 fn is_supervised() -> bool {
-    [environment::DRIVER_TOKEN, environment::REGISTER_TOKEN]
+    [environment::DRIVER_TOKEN, tepui_proto::stream_status::JOB_VARIABLE]
         .iter()
         .any(|name| std::env::var_os(name).is_some())
 }

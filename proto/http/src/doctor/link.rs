@@ -133,7 +133,7 @@ async fn check_ranges(agent: SocketAddr, probe_port: Option<u16>, task_port: Opt
 }
 
 async fn connect(addresses: &[SocketAddr]) -> Result<TcpStream, LinkFault> {
-    match timeout(STEP_TIMEOUT, TcpStream::connect(addresses)).await {
+    match timeout(STEP_TIMEOUT, resolver::connect_to_any(addresses)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(LinkFault::Refused),
         Ok(Err(_)) | Err(_) => Err(LinkFault::Unreachable),

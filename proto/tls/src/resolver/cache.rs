@@ -14,6 +14,8 @@ use super::{NameScope, ResolveError};
 /// Minimum interval between the lookups of a name. Only new connections cause lookups.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(30);
+/// An external name that was not used for this long may well have moved, so its next use waits for the lookup.
+pub(super) const MAX_EXTERNAL_IDLE_TIME: Duration = Duration::from_secs(300);
 /// Beyond this, the name with the oldest lookup is forgotten.
 const MAX_NAMES: usize = 16_384;
 const MAX_CONCURRENT_LOOKUPS: usize = 256;
@@ -30,11 +32,14 @@ struct NameEntry {
     is_deleted: bool,
     started_at: Option<Instant>,
     is_running: bool,
+    /// The time between the starts of the last two lookups.
+    idle_time: Duration,
 }
 
 impl NameEntry {
     fn is_usable(&self, scope: NameScope) -> bool {
-        !self.addresses.is_empty() && (scope == NameScope::Cluster || !self.is_deleted)
+        let is_outdated = self.is_deleted || (self.is_running && self.idle_time >= MAX_EXTERNAL_IDLE_TIME);
+        !self.addresses.is_empty() && (scope == NameScope::Cluster || !is_outdated)
     }
 
     fn to_result(&self, name: &str, scope: NameScope) -> LookupResult {
@@ -50,6 +55,7 @@ impl NameEntry {
             return false;
         }
         self.is_running = true;
+        self.idle_time = self.started_at.map(|at| at.elapsed()).unwrap_or_default();
         self.started_at = Some(Instant::now());
         true
     }

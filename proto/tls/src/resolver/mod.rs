@@ -15,11 +15,15 @@ use std::time::Duration;
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use self::cache::NameCache;
 
 /// Environment variable with the result of [`export`], from which a new process takes its first addresses.
 pub const KNOWN_HOSTS_VARIABLE: &str = "TEPUI_KNOWN_HOSTS";
+
+/// As RFC 8305 recommends.
+const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
 static CACHE: LazyLock<NameCache> = LazyLock::new(|| {
     let cache = NameCache::new(query_system);
@@ -93,7 +97,30 @@ pub async fn resolve_address(address: &str) -> Result<Vec<SocketAddr>, ResolveEr
 /// Connects to a host of the cluster. The caller limits the time.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
     let resolved = resolve_address(address).await.map_err(io::Error::other)?;
-    TcpStream::connect(resolved.as_slice()).await
+    connect_to_any(&resolved).await
+}
+
+/// Connects to the first address that accepts. One that drops packets delays the next only briefly.
+pub async fn connect_to_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    if let [address] = addresses {
+        return TcpStream::connect(*address).await;
+    }
+
+    let mut untried = addresses.iter();
+    let mut attempts = JoinSet::new();
+    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.spawn(TcpStream::connect(*address));
+        }
+
+        let Ok(finished) = tokio::time::timeout(STAGGER_DELAY, attempts.join_next()).await else { continue };
+        let Some(attempt) = finished else { return Err(failure) };
+        match attempt? {
+            Ok(stream) => return Ok(stream),
+            Err(error) => failure = error,
+        }
+    }
 }
 
 /// Starts to resolve an address that a failover will need, unless that was done recently.

@@ -4,7 +4,7 @@ use std::sync::{Mutex, mpsc};
 
 use tokio::time::{advance, timeout};
 
-use super::cache::REFRESH_INTERVAL;
+use super::cache::{MAX_EXTERNAL_IDLE_TIME, REFRESH_INTERVAL};
 use super::*;
 
 const NAME: &str = "m1.test";
@@ -94,4 +94,27 @@ async fn literals_and_the_hosts_file_resolve_with_their_port() {
     let local = resolve_address("localhost:80").await.unwrap()[0];
     assert!(local.ip().is_loopback() && local.port() == 80);
     assert!(resolve_address("localhost").await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_external_name_that_was_idle_waits_for_its_lookup() {
+    let fixture = Fixture::new("");
+    fixture.cache.prefetch(NAME);
+    fixture.respond(found(1)).await;
+
+    advance(MAX_EXTERNAL_IDLE_TIME).await;
+    assert!(timeout(Duration::from_secs(5), fixture.cache.resolve(NAME, NameScope::External)).await.is_err());
+    assert_eq!(fixture.resolve().await, found(1));
+}
+
+#[tokio::test]
+async fn a_connection_falls_back_to_the_next_address() {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let closed = socket.local_addr().unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let open = listener.local_addr().unwrap();
+
+    assert_eq!(connect_to_any(&[closed, open]).await.unwrap().peer_addr().unwrap(), open);
+    assert_eq!(connect_to_any(&[closed, closed]).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{Either, join_all, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,8 +18,7 @@ use crate::args::ClientArgs;
 /// Longer than a master waits for an agent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// How many masters are asked for the report of one agent.
-const MAX_RELAYS: usize = 2;
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The result of the command.
 #[derive(Serialize)]
@@ -131,16 +130,21 @@ impl ReportCollector<'_> {
         CheckedServer { server: server.clone(), outcome }
     }
 
-    /// Returns the first master's error if all fail, because only that master is known to have the route.
+    /// Asks a second master if the first is slow, because the link between that one and the agent may be broken.
     async fn get_through(&self, relays: &[&str], agent_id: &str) -> Result<ServerReport, CallError> {
-        let mut errors = Vec::new();
-        for master in relays.iter().take(MAX_RELAYS) {
-            match self.get(master, agent_id, REPORT_TIMEOUT).await {
-                Ok(report) => return Ok(report),
-                Err(error) => errors.push(error),
-            }
+        let first = Box::pin(self.get(relays[0], agent_id, REPORT_TIMEOUT));
+        let second = Box::pin(async {
+            let master = relays.get(1)?;
+            sleep(HEDGE_DELAY).await;
+            // Its error could mean that this master is too old.
+            self.get(master, agent_id, REPORT_TIMEOUT).await.ok()
+        });
+
+        match select(first, second).await {
+            Either::Left((Ok(report), _)) | Either::Right((Some(report), _)) => Ok(report),
+            Either::Left((Err(error), second)) => second.await.ok_or(error),
+            Either::Right((None, first)) => first.await,
         }
-        Err(errors.remove(0))
     }
 
     async fn get<T: DeserializeOwned>(

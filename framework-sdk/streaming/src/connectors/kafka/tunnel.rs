@@ -24,6 +24,7 @@ use krafka::ProxyConfig;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use socket2::{SockRef, TcpKeepalive};
 use tepui_std_ext::sync::lock;
+use tepui_tls::resolver::{self, NameScope};
 use tepui_tls::{
     HANDSHAKE_TIMEOUT, MaybeTls, TrustRoots, Verification, constant_time_eq, is_certificate_error,
     random_token,
@@ -195,7 +196,9 @@ async fn connect_with_roots(
     host: &str,
     port: u16,
 ) -> io::Result<MaybeTls> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
+    let resolving = resolver::resolve(host, port, NameScope::External);
+    let addresses = timeout(CONNECT_TIMEOUT, resolving).await?.map_err(io::Error::other)?;
+    let stream = timeout(CONNECT_TIMEOUT, resolver::connect_to_any(&addresses)).await??;
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
     let Some(certificate) = certificate else { return roots.connect(stream, host).await };
