@@ -30,6 +30,8 @@ use crate::storage::{FileFault, StorageLocation};
 
 /// How long a listing may take before it is also requested on another connection.
 const LISTING_HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The size of the checks of a server that is overdue or suspect: more than a jumbo frame.
+const JUMBO_CHECK_BYTES: usize = 9_500;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than the idle timeout of the server.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -285,7 +287,7 @@ impl WalClient {
     }
 
     async fn request_listing(&self, endpoint: &WalEndpoint) -> Result<ServerReport, WalClientError> {
-        let body = self.send(endpoint, pad(self.http.get(self.listing_url(endpoint)))).await?;
+        let body = self.send(endpoint, pad(self.http.get(self.listing_url(endpoint)), CHECK_BYTES)).await?;
         ServerReport::decode(&body).map_err(|error| unreachable_error(endpoint, &error))
     }
 
@@ -305,7 +307,7 @@ impl WalClient {
     /// Succeeds if the server makes a small write durable promptly. Servers of releases respond with status 404.
     pub(crate) async fn probe_disk(&self, endpoint: &WalEndpoint) -> Result<(), WalClientError> {
         let request = self.http.post(format!("{}/{}/probe", origin(endpoint), endpoint.id));
-        self.send(endpoint, pad(request)).await.map(drop)
+        self.send(endpoint, pad(request, CHECK_BYTES)).await.map(drop)
     }
 
     /// Returns a receiver's progress once it is beyond `seen`, or after some seconds. Servers of releases respond with
@@ -437,7 +439,8 @@ async fn exchange(
     let frozen = async {
         sleep(CHECK_INTERVAL).await;
         // Any status will do, so the servers of every release respond.
-        while check_within(TOLERATED_WAIT, pad(http.head(origin(endpoint))).send()).await.is_some() {
+        let ping = || pad(http.head(origin(endpoint)), JUMBO_CHECK_BYTES).send();
+        while check_within(TOLERATED_WAIT, ping()).await.is_some() {
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -451,8 +454,8 @@ async fn exchange(
     check_response(endpoint, response)
 }
 
-fn pad(request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
-    request.header(PADDING_HEADER, "0".repeat(CHECK_BYTES))
+fn pad(request: reqwest::RequestBuilder, bytes: usize) -> reqwest::RequestBuilder {
+    request.header(PADDING_HEADER, "0".repeat(bytes))
 }
 
 async fn receive(request: reqwest::RequestBuilder) -> reqwest::Result<(reqwest::StatusCode, Bytes)> {
@@ -478,7 +481,8 @@ fn check_response(
 
 /// Only a listing ends a suspicion. An error does not: the kernel reports a dead neighbor as unreachable at intervals.
 async fn wait_for_recovery(http: reqwest::Client, endpoint: WalEndpoint, list_url: String, token: String) {
-    while exchange(&http, &endpoint, pad(http.get(&list_url)).bearer_auth(&token)).await.is_err() {
+    let listing = || pad(http.get(&list_url), JUMBO_CHECK_BYTES).bearer_auth(&token);
+    while exchange(&http, &endpoint, listing()).await.is_err() {
         sleep(CHECK_INTERVAL).await;
     }
 }

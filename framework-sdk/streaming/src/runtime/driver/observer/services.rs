@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::{join_all, select_ok};
 use tepui_proto::observation::{Cause, Recorder, Subject};
-use tepui_tls::resolver;
+use tepui_tls::resolver::{self, ResolveError};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_postgres::config::Host;
@@ -184,6 +184,8 @@ fn touch(dir: PathBuf, is_written: bool) -> std::io::Result<()> {
 async fn connect(address: &str) -> Result<(), Cause> {
     match check_within(CONNECT_TIMEOUT, resolver::connect(address)).await {
         Some(Ok(_)) => Ok(()),
+        // A successor would have to start a slow lookup again.
+        _ if matches!(resolver::find_error(address), Some(ResolveError::Pending { .. })) => Ok(()),
         _ if resolver::find_error(address).is_some() => Err(Cause::Name),
         Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Err(Cause::Port),
         _ => Err(Cause::Link),
