@@ -177,10 +177,9 @@ impl DiskMonitor {
     }
 
     fn finish_probe(&mut self, failure: Option<ProbeFailure>) {
-        match &failure {
-            Some(failure) if failure.stops_journal => {}
-            Some(_) => self.wait = None,
-            None => self.wait.take().into_iter().for_each(Attempt::succeed),
+        let stops_journal = failure.as_ref().is_some_and(|failure| failure.stops_journal);
+        if !stops_journal && let Some(wait) = self.wait.take() {
+            wait.succeed();
         }
 
         let journal_fault = self.health.journal_fault.load_full();
@@ -229,14 +228,10 @@ fn probe_dirs(dirs: &[PathBuf], min_free_bytes: Option<u64>, needs_margin: bool)
 
         let bytes = [stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize));
         let shortage = find_shortage(bytes, [stat.f_favail, stat.f_files], min_free_bytes, needs_margin);
-        if shortage.is_none() {
-            let path = dir.join(PROBE_FILE);
-            let mut file = File::create(&path)?;
-            fs::remove_file(&path)?;
-            file.write_all(&[1; 4096])?;
-            file.sync_data()?;
+        match (write_test_file(dir), shortage) {
+            (Err(error), shortage) if shortage.is_none() || !is_disk_full(&error) => Err(error),
+            (_, shortage) => Ok(shortage.map(|(kind, cause)| build_fault(kind, dir, cause))),
         }
-        Ok(shortage.map(|(kind, cause)| build_fault(kind, dir, cause)))
     };
 
     dirs.iter().find_map(|dir| match probe(dir) {
@@ -248,6 +243,14 @@ fn probe_dirs(dirs: &[PathBuf], min_free_bytes: Option<u64>, needs_margin: bool)
             stops_journal: is_broken_file_system(&error) && Some(dir) != dirs.last(),
         }),
     })
+}
+
+fn write_test_file(dir: &Path) -> io::Result<()> {
+    let path = dir.join(PROBE_FILE);
+    let mut file = File::create(&path)?;
+    fs::remove_file(&path)?;
+    file.write_all(&[1; 4096])?;
+    file.sync_data()
 }
 
 fn is_broken_file_system(error: &io::Error) -> bool {

@@ -13,7 +13,6 @@ use socket2::{Domain, SockRef, Socket, Type};
 use tepui_std_ext::fs::AtomicWrite;
 
 use super::host_config::RESOLV_CONF;
-use super::standby;
 use super::tcp_port::TcpPort;
 use crate::layout::Layout;
 use crate::shim::namespaces;
@@ -77,15 +76,12 @@ impl DnsSockets {
         Ok(Self { address, udp: udp.into(), tcp: TcpPort::bind((address, DNS_PORT).into()).ok() })
     }
 
-    /// Binds the agent's address on the host, and then retires the standby that has served it. Blocking.
-    pub(super) fn bind_on_host(layout: &Layout, offers_port: bool) -> Result<Self, DnsError> {
-        let standbys = standby::find_previous(layout.work_dir());
-        let sockets = Self::bind_own_address(layout, offers_port, !standbys.is_empty());
-        standbys.into_iter().for_each(standby::retire);
-        sockets
-    }
-
-    fn bind_own_address(layout: &Layout, offers_port: bool, has_standby: bool) -> Result<Self, DnsError> {
+    /// Binds the agent's address on the host, beside the standby if one serves it. Blocking.
+    pub(super) fn bind_on_host(
+        layout: &Layout,
+        offers_port: bool,
+        has_standby: bool,
+    ) -> Result<Self, DnsError> {
         // A socket on one address would keep the task that gets the port from binding all of them.
         if offers_port {
             return Err(if namespaces::can_unshare() {

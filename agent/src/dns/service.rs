@@ -18,9 +18,10 @@ use super::host_config::HostResolver;
 use super::listener::{DnsError, DnsSockets};
 use super::replica::{self, ZoneSource};
 use super::server::{MAX_CONNECTIONS, MAX_WAITING_QUERIES};
-use super::standby::StandbyLauncher;
+use super::standby::{self, StandbyLauncher};
 use super::zone::{Zone, ZoneEntry};
 use crate::layout::Layout;
+use crate::runtime_dir::records::StartRecord;
 
 /// Age at which the host's configuration is read again.
 const HOST_CONFIG_MAX_AGE: Duration = Duration::from_secs(1);
@@ -41,6 +42,7 @@ pub(crate) struct DnsService {
     host: Mutex<(Arc<HostResolver>, Instant)>,
     /// Names of the instances that were just launched here, with the end of the wait for each.
     launched: Mutex<BTreeMap<String, Instant>>,
+    previous_standbys: Mutex<Vec<StartRecord>>,
 }
 
 impl DnsService {
@@ -57,9 +59,12 @@ impl DnsService {
         let path = layout.dns_zone();
         let work_dir = layout.work_dir().to_owned();
         let layout = layout.clone();
-        let open =
-            move || (DnsSockets::bind_on_host(&layout, offers_dns_port), replica::load(&layout.dns_zone()));
-        let (sockets, zone) = tokio::task::spawn_blocking(open).await.ok()?;
+        let open = move || {
+            let standbys = standby::find_previous(layout.work_dir());
+            let sockets = DnsSockets::bind_on_host(&layout, offers_dns_port, !standbys.is_empty());
+            (standbys, sockets, replica::load(&layout.dns_zone()))
+        };
+        let (standbys, sockets, zone) = tokio::task::spawn_blocking(open).await.ok()?;
 
         let sockets = match sockets {
             Ok(sockets) => Some(sockets),
@@ -81,6 +86,7 @@ impl DnsService {
         tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(standby.maintain())));
 
         let service = Self::new(sockets.as_ref().map(|sockets| sockets.address), agent_ip, zone);
+        *lock(&service.previous_standbys) = standbys;
         match sockets.map(|sockets| service.serve(sockets)) {
             Some(Ok(serving)) => {
                 drop(tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(serving))))
@@ -106,7 +112,16 @@ impl DnsService {
             connections: Semaphore::new(MAX_CONNECTIONS),
             host: Mutex::new((Arc::default(), Instant::now())),
             launched: Mutex::default(),
+            previous_standbys: Mutex::default(),
         })
+    }
+
+    /// Stops the standbys of earlier agents, which frees the port in the containers' networks.
+    pub(crate) async fn retire_previous_standbys(&self) {
+        let standbys = std::mem::take(&mut *lock(&self.previous_standbys));
+        for previous in standbys {
+            let _cancelled = tokio::task::spawn_blocking(move || standby::retire(previous)).await;
+        }
     }
 
     pub(crate) fn host_address(&self) -> Option<Ipv4Addr> {

@@ -4,9 +4,10 @@
 //! c-ares would believe it.
 //!
 //! ```text
-//! agent ──spawn──► waits, with a copy of the UDP socket ──stdin closes──► serves ──last container exits──► exits
-//!                                                                           └──the next agent has bound──► is killed
+//! waits, with a copy of the UDP socket ──stdin closes──► serves ──last container exits──► exits
+//!                                                          └──the next agent has recovered──► is killed
 //! ```
+//! It also serves the host's network while the heartbeats on its stdin are overdue, as when the agent is paused.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -22,8 +23,10 @@ use std::{fs, io};
 use futures::future::join_all;
 use nix::sys::signal::Signal;
 use nix::unistd::Uid;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::pipe;
 use tokio::process::Command;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{DnsService, DnsSockets, replica};
 use crate::containerizer::{bind_container_dns, inherited};
@@ -34,6 +37,9 @@ use crate::shim::processes;
 /// The helper's first argument. The second is the work directory.
 pub(crate) const STANDBY_COMMAND: &str = "dns";
 const AGENT_IP_VARIABLE: &str = "TEPUI_DNS_AGENT_IP";
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Below libc's timeout of 5 s.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,8 +85,10 @@ impl StandbyLauncher {
             .stderr(Stdio::null())
             .spawn()?;
 
-        // `wait` would close it.
-        let _stdin = child.stdin.take();
+        let mut stdin = child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        while stdin.write_all(&[0]).await.is_ok() {
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
         child.wait().await
     }
 }
@@ -114,10 +122,23 @@ pub(super) fn retire(standby: StartRecord) {
 
 /// Runs the helper process.
 pub(crate) fn run_standby(work_dir: PathBuf) -> io::Result<()> {
-    io::copy(&mut io::stdin(), &mut io::sink())?;
-
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(serve(&Layout::at(work_dir))))
+    runtime.block_on(Box::pin(stand_by(&Layout::at(work_dir))))
+}
+
+async fn stand_by(layout: &Layout) -> io::Result<()> {
+    let mut heartbeats = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
+    loop {
+        match timeout(HEARTBEAT_TIMEOUT, heartbeats.read_u8()).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(_closed)) => return Box::pin(serve(layout)).await,
+            Err(_overdue) => tokio::select! {
+                biased;
+                _resumed = heartbeats.read_u8() => {}
+                _idle = Box::pin(serve(layout)) => {}
+            },
+        }
+    }
 }
 
 async fn serve(layout: &Layout) -> io::Result<()> {

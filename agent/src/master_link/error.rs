@@ -56,7 +56,7 @@ impl LinkError {
     /// Returns whether the connection may be dead, or waiting for TCP's next retransmission, without being closed.
     pub(super) fn is_silence(&self) -> bool {
         match self {
-            Self::Timeout(_) | Self::AgentLeft => true,
+            Self::Timeout(_) | Self::AgentLeft | Self::StaleConnection => true,
             Self::BeforeFirstEvent(cause) => cause.is_silence(),
             _ => false,
         }

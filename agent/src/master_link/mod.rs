@@ -158,7 +158,7 @@ impl MasterLink {
                 epoch: AtomicU64::new(0),
                 max_batch_calls: AtomicU32::new(0),
                 signals: &self.signals,
-                ping_interval: watch::Sender::new(self.timers.register_timeout),
+                ping_interval: watch::Sender::default(),
             };
             let address = self.candidates.current().to_owned();
             let outcome = tokio::select! {

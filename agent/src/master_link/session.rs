@@ -62,7 +62,7 @@ pub(super) struct Session<'a> {
     /// Maximum number of calls that the master accepts per request; 0 until it has reported one.
     pub(super) max_batch_calls: std::sync::atomic::AtomicU32,
     pub(super) signals: &'a CheckSignals,
-    /// The master's ping interval. All data of the stream marks it as changed.
+    /// The master's ping interval, or zero until the stream is open. All data of the stream marks it as changed.
     pub(super) ping_interval: watch::Sender<Duration>,
 }
 
@@ -98,13 +98,15 @@ impl Session<'_> {
         let is_plain = !self.security.client().is_tls;
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
-            () = self.signals.recovered.notified() => Err(LinkError::StaleConnection),
+            () = self.wait_until_stale() => Err(LinkError::StaleConnection),
             leader = self.wait_for_new_leader_delayed(&address) => Err(LinkError::NewLeader { address: leader }),
         };
 
         let outcome = match opened {
             Ok(stream) => {
                 let address = candidates.current().to_owned();
+                // The first event waits for a commit.
+                self.ping_interval.send_replace(self.timers.register_timeout);
                 self.stats.set_master(Some(address.clone()));
                 let error = tokio::select! {
                     error = self.serve(stream, &mut calls) => error,

@@ -120,6 +120,10 @@ impl Networks {
 
     /// Resumes the networks of the adopted containers and tries to release all others, whose IDs it returns.
     pub(super) async fn recover(&self, adopted: &[AdoptedContainer]) -> Vec<String> {
+        if let Some(dns) = &self.settings.dns {
+            dns.retire_previous_standbys().await;
+        }
+
         let mut stale = self.leases().clone();
         for container in adopted {
             if let Some(lease) = stale.remove(&container.container_id)

@@ -1,7 +1,7 @@
 //! HTTP client of the link checks. It uses HTTP/1, where a request that times out takes its connection with it.
 
 use std::error::Error;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use prost::Message;
@@ -53,34 +53,31 @@ impl LinkChecks {
     ) -> reqwest::Result<StatusCode> {
         let secret = if client.is_tls { None } else { self.secret.as_ref() };
         let request = client.request(Method::POST, master, PATH, secret);
-        exchange(request.header(CONTENT_TYPE, MediaType::Protobuf.as_str()).body(check.encode_to_vec())).await
+        exchange(
+            request
+                .header(CONTENT_TYPE, MediaType::Protobuf.as_str())
+                .timeout(TIMEOUT)
+                .body(check.encode_to_vec()),
+        )
+        .await
     }
 }
 
 /// Sends a request, and waits for the whole response.
 pub(super) async fn exchange(request: RequestBuilder) -> reqwest::Result<StatusCode> {
-    let mut response = request.timeout(TIMEOUT).send().await?;
+    let mut response = request.send().await?;
     while response.chunk().await?.is_some() {}
     Ok(response.status())
 }
 
-/// Returns why a host was not reached, or `None` if it was. A rejection shows that the path works.
+/// Returns why a host was not reached, or `None` if it was. A rejection or a reset shows that the path works.
 pub(super) fn find_cause(address: &str, result: reqwest::Result<StatusCode>) -> Option<Cause> {
     let error = result.err()?;
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    let is_refused = causes.any(|cause| {
-        cause
-            .downcast_ref::<io::Error>()
-            .is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
-    });
-
-    if tepui_tls::is_certificate_error(&error) {
-        None
-    } else if is_refused {
-        Some(Cause::Port)
-    } else if resolver::find_error(address).is_some() {
-        Some(Cause::Name)
-    } else {
-        Some(Cause::Link)
+    match causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
+        Some(ErrorKind::ConnectionRefused) => Some(Cause::Port),
+        Some(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) => Some(Cause::Link),
+        _ if resolver::find_error(address).is_some() => Some(Cause::Name),
+        _ => error.is_timeout().then_some(Cause::Link),
     }
 }

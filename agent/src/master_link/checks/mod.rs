@@ -38,7 +38,7 @@ const MAX_DEDICATED_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) struct CheckSignals {
     /// The leader's latest request, and when it arrived.
     request: watch::Sender<Option<(ProbeRequest, Instant)>>,
-    /// Notified when the leader responds again after a long wait.
+    /// Notified when the leader responds again after a failed probe.
     pub(super) recovered: Notify,
 }
 

@@ -19,6 +19,8 @@ use crate::master_link::jitter;
 /// Fills a jumbo frame.
 const PADDING_BYTES: usize = 9_000;
 const MAX_PEERS: usize = 2;
+/// Short enough that a silent peer does not let the result for the other one expire.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this many failed probes, TCP may have backed off for many seconds on the link's connection.
 const FAILURES_OF_AN_OUTAGE: u32 = 2;
 
@@ -70,8 +72,11 @@ impl LinkChecks {
             }
 
             attempt.succeed();
-            if std::mem::take(&mut failures) >= FAILURES_OF_AN_OUTAGE {
+            if failures >= FAILURES_OF_AN_OUTAGE {
                 self.security.reconnect();
+            }
+            // A firewall that has forgotten all connections costs only one probe.
+            if std::mem::take(&mut failures) > 0 {
                 self.signals.recovered.notify_waiters();
             }
             pause = if is_requested { ACTIVE_INTERVAL } else { ACTIVE_INTERVAL.max(*interval) };
@@ -83,7 +88,7 @@ impl LinkChecks {
         let mut requests = self.signals.request.subscribe();
         while requests.changed().await.is_ok() {
             let builder =
-                client_builder(ProxyPolicy::Direct, TlsPolicy::TrustNone, TimeoutPolicy::PerRequest);
+                client_builder(ProxyPolicy::Direct, TlsPolicy::TrustNone, TimeoutPolicy::Total(PEER_TIMEOUT));
             match builder.redirect(reqwest::redirect::Policy::none()).build() {
                 Ok(client) => self.probe_requested_peers(&client).await,
                 Err(error) => tracing::warn!(%error, "failed to set up the probes of other agents"),
