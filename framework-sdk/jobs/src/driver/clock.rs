@@ -4,7 +4,7 @@ use anyhow::ensure;
 use tepui_std_ext::clock::{agreed_origin_ms, host_origin_ms};
 
 /// A smaller step only shifts the deadlines that are pending.
-const MAX_STEP_MS: u64 = 60_000;
+const MAX_STEP_MS: u64 = 30_000;
 
 pub(super) struct StepDetector {
     origin_ms: i64,
