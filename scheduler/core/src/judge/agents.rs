@@ -50,6 +50,9 @@ impl AgentRules {
         report_crawling_disks(round);
 
         let mut impaired = find_cut_off_agents(round);
+        // A firewall between agents that need nothing of each other is no fault.
+        impaired.retain(|agent, _| panel.is_named_by_driver(agent) || !round.cluster.is_responsive(agent));
+
         for (agent, report) in &round.evidence.agents {
             if report.is_blocked() {
                 panel.add_suspect(round.now_ms, Lead::Agent, agent);
@@ -90,7 +93,9 @@ impl AgentRules {
         if !self.isolated.contains_key(agent) {
             // An agent that is unreachable has no roles left to lose, and keeps its place in the count.
             let returning = usize::from(round.cluster.is_unreachable(agent));
-            if is_majority(self.isolated.len() + 1, self.count_agents(round) + returning) {
+            if is_majority(self.isolated.len() + 1, self.count_agents(round) + returning)
+                || !round.cluster.is_other_agent_offered(agent)
+            {
                 return Action::NoBetterHost;
             }
             if !self.isolation_pause.is_over(now_ms) && !mutant!("judge-moves-all-at-once") {

@@ -28,6 +28,8 @@ pub(crate) trait Cluster {
     /// Lists the connected agents, starting after `last` and wrapping around.
     fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId>;
 
+    fn is_other_agent_offered(&self, agent: &AgentId) -> bool;
+
     /// Returns the silence after which an agent is unreachable.
     fn unreachable_after_ms(&self) -> u64;
 

@@ -16,7 +16,7 @@ const REPORT_LIFETIME_MS: u64 = 3_000;
 /// An older report may predate the fault, so it vouches for nothing.
 const MAX_VOUCHING_AGE_MS: u64 = 1_000;
 /// For how long an agent's longest wait for its disk is remembered.
-const DISK_MEMORY_MS: u64 = 60_000;
+const DISK_MEMORY_MS: u64 = 30_000;
 /// An agent reports slow syncs only after they have lasted this long.
 const CRAWL_DETECTION_MS: u64 = 8_000;
 

@@ -56,6 +56,11 @@ impl Panel {
         }
     }
 
+    /// Returns whether a driver has recently waited on the agent, or for it.
+    pub(super) fn is_named_by_driver(&self, agent: &AgentId) -> bool {
+        self.suspects[Lead::Driver as usize].contains_key(agent)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.suspects.iter().all(BTreeMap::is_empty)
     }

@@ -148,11 +148,7 @@ impl Master {
                 self.with_supervisor(|supervisor, cx| supervisor.on_host_impaired(cx, &agent, waited_ms));
             }
             Order::MarkUnreachable(agent) => {
-                // One that has not registered with this leader keeps its grace period, which has its own timer.
-                let record = self.registry.agents.get(&agent);
-                if record.is_some_and(|record| {
-                    record.unreachable_ms.is_none() && !self.registry.is_agent_awaited(record)
-                }) {
+                if !self.registry.agent_index.unreachable.contains(&agent) {
                     self.schedule_unreachable(&agent);
                 }
             }
@@ -213,6 +209,10 @@ impl Cluster for ClusterFacts<'_> {
 
     fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId> {
         self.0.rotate_agents(last.cloned())
+    }
+
+    fn is_other_agent_offered(&self, agent: &AgentId) -> bool {
+        self.0.allocator.offerable_agents().any(|other| other.id() != agent)
     }
 
     fn unreachable_after_ms(&self) -> u64 {
