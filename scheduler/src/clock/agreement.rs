@@ -19,6 +19,13 @@ pub(super) struct ClockSurvey {
     pub(super) agents_confirm: bool,
 }
 
+impl ClockSurvey {
+    fn is_kept_by_others(&self, origin_ms: i64) -> bool {
+        !self.kept_origins_ms.is_empty()
+            && self.kept_origins_ms.iter().all(|kept_ms| agree(*kept_ms, origin_ms))
+    }
+}
+
 #[derive(Default)]
 pub(super) struct ClockAgreement {
     origin_ms: Option<i64>,
@@ -42,6 +49,8 @@ impl ClockAgreement {
             // The agreed time continues by elapsed time.
             (Some(_), None) => {}
             (Some(old_ms), Some(new_ms)) if agree(old_ms, new_ms) => self.origin_ms = Some(new_ms),
+            // Only this master has lost time, as when its virtual machine was paused.
+            (Some(_), Some(new_ms)) if survey.is_kept_by_others(new_ms) => self.origin_ms = Some(new_ms),
             // A single master has no other witnesses. Agents can only keep the time, and never move it.
             (Some(_), Some(_)) if survey.voters == 1 && survey.agents_confirm => {}
             (Some(_), Some(new_ms)) => match pending.filter(|step| agree(step.origin_ms, new_ms)) {
@@ -141,5 +150,14 @@ mod tests {
             agreement.update(&stepped, 0);
             assert_eq!(agreement.update(&stepped, SETTLE_MS), Some(agreed_ms));
         }
+    }
+
+    #[test]
+    fn a_master_whose_uptime_stood_still_catches_up_at_once() {
+        let mut agreement = ClockAgreement::default();
+        agreement.update(&survey(3, &[0; 3]), 0);
+
+        let resumed = ClockSurvey { kept_origins_ms: vec![HOUR_MS; 2], ..survey(3, &[HOUR_MS; 3]) };
+        assert_eq!(agreement.update(&resumed, 1), Some(HOUR_MS));
     }
 }

@@ -76,8 +76,11 @@ pub(crate) async fn keep_time(app: Arc<App>) {
     let mut interval = MIN_INTERVAL;
     let mut role = app.role.clone();
     loop {
+        // At first, a master that is down must not delay the agreement.
+        let timeout = (4 * interval).min(REQUEST_TIMEOUT);
         let members = app.replica.status().members;
-        let requests = members.iter().map(|(id, (peer, _))| read_clock(&app, &client, *id, &peer.api_addr));
+        let requests =
+            members.iter().map(|(id, (peer, _))| read_clock(&app, &client, *id, &peer.api_addr, timeout));
         let responses = join_all(requests.collect::<Vec<_>>()).await;
 
         let oldest_ms = clock::uptime_ms() - MAX_READING_AGE_MS;
@@ -94,7 +97,13 @@ pub(crate) async fn keep_time(app: Arc<App>) {
     }
 }
 
-async fn read_clock(app: &App, client: &Client, node_id: u64, address: &str) -> Option<(u64, ClockReading)> {
+async fn read_clock(
+    app: &App,
+    client: &Client,
+    node_id: u64,
+    address: &str,
+    timeout: Duration,
+) -> Option<(u64, ClockReading)> {
     let sent_ms = clock::uptime_ms();
     let own_ms = clock::host_origin_ms();
     if node_id == app.info.node_id {
@@ -102,7 +111,7 @@ async fn read_clock(app: &App, client: &Client, node_id: u64, address: &str) -> 
     }
 
     let scheme = if app.security.tls().mode() == Mode::Off { "http" } else { "https" };
-    let request = client.get(format!("{scheme}://{address}/health")).timeout(REQUEST_TIMEOUT);
+    let request = client.get(format!("{scheme}://{address}/health")).timeout(timeout);
     let response = request.send().await.ok()?;
 
     let round_trip = RoundTrip::since(sent_ms);

@@ -8,11 +8,12 @@ use serde::Deserialize;
 use tepui_sdk::environment::REGISTER_TOKEN;
 use tepui_sdk::operator::Client;
 use tepui_sdk::state_store::{RegisterError, RegisterReader};
-use tepui_std_ext::clock::is_host_skewed;
+use tepui_std_ext::clock::host_skew_ms;
 
 use crate::storage::register::REGISTER_KEY;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const UNKNOWN_TIME_INTERVAL: Duration = Duration::from_secs(15);
 const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The driver's location according to the register.
@@ -59,11 +60,12 @@ impl MastersLocator {
         Self { reader }
     }
 
-    /// Keeps the agreed time current. An executor seldom calls the masters, so it asks while its host disagrees.
+    /// Keeps the agreed time current. An executor seldom calls the masters, so it asks unless its host agrees.
     pub(crate) async fn follow_time(&self) -> Infallible {
         loop {
-            tokio::time::sleep(TIME_CHECK_INTERVAL).await;
-            if is_host_skewed() {
+            let interval = if host_skew_ms().is_some() { TIME_CHECK_INTERVAL } else { UNKNOWN_TIME_INTERVAL };
+            tokio::time::sleep(interval).await;
+            if host_skew_ms() != Some(0) {
                 let _only_its_time_matters = self.locate().await;
             }
         }
