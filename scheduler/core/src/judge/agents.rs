@@ -62,6 +62,15 @@ impl AgentRules {
             }
         }
 
+        // A disk that has hung ever since its verdict needs no new comparison, which a second hung disk would spoil.
+        for (agent, isolation) in &self.isolated {
+            let wait =
+                round.evidence.agents.get(agent).and_then(|report| report.waits.get(&Subject::OwnDisk));
+            if let Some(wait) = wait.filter(|wait| wait.first_seen_ms < isolation.since_ms) {
+                impaired.insert(agent.clone(), *wait);
+            }
+        }
+
         for (agent, wait) in impaired {
             let action = self.isolate(round, &agent, wait);
             panel.add_suspect(round.now_ms, Lead::Agent, &agent);

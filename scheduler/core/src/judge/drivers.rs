@@ -269,7 +269,7 @@ impl DriverRules {
             Subject::Agent(_) if is_healthy_peer(round, run, subject, wait) => {
                 let progress = self.progress.get(name)?;
                 let stalled_ms = wait.waited_ms.min(round.now_ms - progress.stepped_ms);
-                if misses_most_peers(round, run, round.evidence.drivers.get(name)?) {
+                if is_cut_off(round, run, round.evidence.drivers.get(name)?, stalled_ms) {
                     Blame::Observer
                 } else if progress.step_timeout_ms.is_some() && stalled_ms >= MIN_STALL_MS {
                     Blame::Unknown
@@ -414,8 +414,13 @@ fn is_healthy_peer(
         && reaches(&Subject::Leader)
 }
 
-/// Returns whether a driver waits for several healthy agents, and reaches fewer.
-fn misses_most_peers(round: &Round<'_, impl Cluster>, run: &DriverRun<'_>, report: &Report) -> bool {
+/// Returns whether a driver waits for several healthy agents, and reaches none, or fewer and too few to work.
+fn is_cut_off(
+    round: &Round<'_, impl Cluster>,
+    run: &DriverRun<'_>,
+    report: &Report,
+    stalled_ms: u64,
+) -> bool {
     let is_missed = |subject: &&Subject| {
         round
             .evidence
@@ -425,5 +430,9 @@ fn misses_most_peers(round: &Round<'_, impl Cluster>, run: &DriverRun<'_>, repor
     let missed = report.waits.keys().filter(is_missed).count();
     let reached =
         report.reached.iter().filter_map(to_agent).filter(|peer| !round.share_host(&run.agent, peer));
-    missed > reached.count().max(1)
+
+    match reached.count() {
+        0 => missed > 1,
+        reached => missed > reached && stalled_ms >= MIN_STALL_MS,
+    }
 }

@@ -44,7 +44,7 @@ pub(super) struct Report {
 pub(super) struct ReportedWait {
     pub(super) cause: Cause,
     pub(super) waited_ms: u64,
-    first_seen_ms: u64,
+    pub(super) first_seen_ms: u64,
 }
 
 #[derive(Debug, Default)]

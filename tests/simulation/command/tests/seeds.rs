@@ -131,9 +131,11 @@ fn jobs_survive_every_seed() {
 #[test]
 fn work_continues_while_faults_stay_in_place() {
     let settings = Settings::short().with_liveness();
-    for seed in 1..=scale(1, sim::LIVENESS_SCENARIOS) {
-        assert!(run(seed, &settings).register_writes > 0);
+    let outcome = sim::campaign(&Plan::exactly(1, scale(1, sim::LIVENESS_SCENARIOS)), &settings, &|_| {});
+    if let Some(violation) = outcome.violations.first() {
+        panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
     }
+    assert!(outcome.reports.iter().all(|report| report.register_writes > 0));
 }
 
 #[test]
