@@ -17,6 +17,8 @@ use crate::transport::{Answer, Opened, Request, TLS_MISMATCH, Transport, Transpo
 const MAX_REDIRECTS: usize = 4;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A dead first name server costs five seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Whether a request may be retried when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,6 +149,7 @@ impl LeaderCaller {
 
     /// Opens a stream to a specific master, without following redirects.
     pub async fn open_at(&self, address: &str, request: &Request) -> Result<reqwest::Response, CallError> {
+        wait_for_name(address).await;
         match self.transport.open(address, request).await {
             Ok(Opened::Stream(stream)) => Ok(stream),
             Ok(Opened::Answer(response)) if response.status < 300 || response.status >= 500 => {
@@ -162,6 +165,7 @@ impl LeaderCaller {
 
     /// Sends a request to a specific master, without following redirects.
     pub async fn call_at(&self, address: &str, request: &Request) -> Result<Answer, CallError> {
+        wait_for_name(address).await;
         match self.transport.send(address, request).await {
             Ok(response) if (200..300).contains(&response.status) => Ok(response),
             Ok(response) if response.status >= 500 => {
@@ -337,6 +341,11 @@ impl LeaderCaller {
             _ => ResponseKind::Done(Attempt::Rejected(response)),
         }
     }
+}
+
+/// Keeps the first lookup of a name out of the timeout of a request that is not retried. The request reports an error.
+async fn wait_for_name(address: &str) {
+    drop(Box::pin(tokio::time::timeout(LOOKUP_TIMEOUT, resolver::resolve_address(address))).await);
 }
 
 enum ResponseKind {

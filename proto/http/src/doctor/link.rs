@@ -19,7 +19,9 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(3_500);
 /// Below the timeout of a request that a master forwards to an agent.
 const TOTAL_TIMEOUT: Duration = Duration::from_millis(8_500);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-const ROUND_TRIP_SAMPLES: usize = 3;
+const ROUND_TRIP_SAMPLES: usize = 8;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+const SAMPLING_TIME: Duration = Duration::from_secs(2);
 /// More than a jumbo frame.
 const LARGE_REQUEST_BYTES: usize = 12_000;
 const MAX_RESPONSE_BYTES: u64 = 4_096;
@@ -80,17 +82,21 @@ async fn probe_path(
     Ok(())
 }
 
-/// Returns the fastest of a few TCP handshakes, which do not depend on the other server's load.
+/// Returns the fastest of a few TCP handshakes, which do not depend on the other server's load. They are timed on a
+/// thread, because a task would also count its wait for this server's busy runtime.
 async fn measure_round_trip(address: SocketAddr) -> Option<Duration> {
-    let mut samples = Vec::new();
-    while samples.len() < ROUND_TRIP_SAMPLES {
-        let started_at = Instant::now();
-        if connect(&[address]).await.is_err() {
-            break;
+    let measuring = tokio::task::spawn_blocking(move || {
+        let deadline = Instant::now() + SAMPLING_TIME;
+        let mut samples = Vec::new();
+        while samples.len() < ROUND_TRIP_SAMPLES && Instant::now() < deadline {
+            let started_at = Instant::now();
+            let Ok(_stream) = std::net::TcpStream::connect_timeout(&address, STEP_TIMEOUT) else { break };
+            samples.push(started_at.elapsed());
+            std::thread::sleep(SAMPLE_INTERVAL);
         }
-        samples.push(started_at.elapsed());
-    }
-    samples.into_iter().min()
+        samples.into_iter().min()
+    });
+    measuring.await.ok()?
 }
 
 async fn check_large_packets(address: SocketAddr) -> Result<(), LinkFault> {

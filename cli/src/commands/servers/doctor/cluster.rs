@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tepui_http::doctor::{ClusterServer, DOCTOR_PATH, ServerKind, ServerList, ServerReport};
 use tepui_sdk::leader_call::{CallError, LeaderCaller};
 use tepui_sdk::transport::Request;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::problems::{self, Problem};
 use crate::api;
@@ -153,11 +153,6 @@ impl ReportCollector<'_> {
         server: &str,
         limit: Duration,
     ) -> Result<T, CallError> {
-        // The request is sent once, so a slow lookup must not use up its connect timeout.
-        if timeout(limit, tepui_tls::resolver::resolve_address(master)).await.is_err() {
-            return Err(CallError::Unreachable(format!("the lookup of {master} timed out")));
-        }
-
         let path = api::with_query(DOCTOR_PATH, &[("agents", &self.named_agents), ("server", server)]);
         let request = Request::get(path).answer_within(limit);
         let response = Box::pin(self.caller.call_at(master, &request)).await?;
