@@ -193,6 +193,11 @@ impl DriverRules {
         let moves = self.histories.values().filter_map(|history| history.last_move.as_ref());
         for moved in moves.filter(|moved| round.now_ms < moved.at_ms + SHOW_MOVE_MS) {
             round.verdicts.entry(moved.verdict.finding.clone()).or_insert_with(|| moved.verdict.clone());
+
+            // With a broken witness, the examination of the old host takes longer than the move.
+            if let Finding::ImpairedDriver { agent, .. } = &moved.verdict.finding {
+                panel.add_suspect(round.now_ms, Lead::Driver, agent);
+            }
         }
     }
 

@@ -180,6 +180,8 @@ impl Panel {
         let term_ms = match (is_awaited, has_own_waits) {
             // Its ports are closed, which only the witnesses can see.
             (true, false) if is_impaired => u64::MAX,
+            // New witnesses have yet to see that.
+            (false, false) if round.is_isolated(&focus.agent) => u64::MAX,
             (false, false) => FIRST_REPORT_MS,
             _ => EXAMINATION_MS,
         };
