@@ -212,7 +212,7 @@ fn judge_own_waits(
     None
 }
 
-/// Returns the agents that report, and whose paths are broken to two others that reach each other.
+/// Returns the agents that run, and whose paths are broken to two others that reach each other.
 fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, ReportedWait> {
     let evidence = round.evidence;
     let mut broken = BTreeMap::<AgentId, BTreeMap<AgentId, ReportedWait>>::new();
@@ -233,9 +233,11 @@ fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, Rep
         !round.share_host(one, other) && reaches(one, other) && reaches(other, one)
     };
 
-    // A disk can hold up an agent's responses, and its own rule tells a fault from an overload.
-    broken.retain(|agent, _| {
-        evidence.agents.get(agent).is_some_and(|report| !report.waits.contains_key(&Subject::OwnDisk))
+    broken.retain(|agent, _| match evidence.agents.get(agent) {
+        // A disk can hold up an agent's responses, and its own rule tells a fault from an overload.
+        Some(report) => !report.waits.contains_key(&Subject::OwnDisk),
+        // Its reports may need a new connection, whose handshake a black hole drops.
+        None => round.cluster.has_just_called(agent),
     });
 
     let mut cut_off = BTreeMap::new();

@@ -25,6 +25,9 @@ pub(crate) trait Cluster {
     /// Returns whether the agent is connected and does not count as silent.
     fn is_responsive(&self, agent: &AgentId) -> bool;
 
+    /// Returns whether the agent responds to the pings that request its probes.
+    fn has_just_called(&self, agent: &AgentId) -> bool;
+
     /// Lists the connected agents, starting after `last` and wrapping around.
     fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId>;
 

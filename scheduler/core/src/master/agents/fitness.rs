@@ -35,6 +35,7 @@ impl Master {
         self.failure_detector.record_call(id);
         self.record_agent_heard(id);
         if self.judge.is_isolated(id) {
+            self.judge.record_heard(self.now.cluster_ms, id);
             return;
         }
 

@@ -21,6 +21,8 @@ use crate::master::timers::Timer;
 
 /// A round or a commit that is this late shows that the leader itself is slow.
 const MAX_OWN_DELAY_MS: u64 = 1_000;
+/// Two intervals of the requests for probes.
+const MAX_PROBED_SILENCE_MS: u64 = 2_000;
 /// Time for a new leader to repeat the verdicts of its predecessor.
 const REEXAMINATION_MS: u64 = 5_000;
 
@@ -205,6 +207,11 @@ impl Cluster for ClusterFacts<'_> {
 
     fn is_responsive(&self, agent: &AgentId) -> bool {
         self.0.is_agent_responsive(agent)
+    }
+
+    fn has_just_called(&self, agent: &AgentId) -> bool {
+        let session = self.0.agents.get(agent);
+        session.is_some_and(|session| self.0.now.cluster_ms < session.last_call_ms + MAX_PROBED_SILENCE_MS)
     }
 
     fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId> {

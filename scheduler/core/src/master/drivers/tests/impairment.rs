@@ -150,6 +150,31 @@ fn an_agent_with_a_hung_disk_is_silent_then_unreachable_and_returns_after_the_re
 }
 
 #[test]
+fn an_agent_whose_reports_are_lost_is_judged_by_the_witnesses_unless_it_is_paused() {
+    for is_running in [true, false] {
+        let mut hosts = Hosts::three();
+        let subjects: Vec<_> =
+            hosts.agents.iter().map(|agent| Subject::Agent(agent.id.to_string())).collect();
+        let agents = std::mem::take(&mut hosts.agents);
+        hosts.driver_waits = vec![subjects[2].clone()];
+
+        for _ in 0..16 {
+            hosts.run(STEP_MS);
+            for (witness, other) in [(0, 1), (1, 0)] {
+                let mut observation = hosts.observe(&subjects[2..]);
+                observation.reached.push(subjects[other].to_target());
+                let observer = Observer::Agent(agents[witness].id.clone());
+                hosts.fixture.harness.input(Input::Observed { observer, observation });
+            }
+            if is_running {
+                hosts.fixture.harness.pong(&agents[2]);
+            }
+        }
+        assert_eq!(hosts.fixture.harness.registry.is_agent_silent(&agents[2].id), is_running);
+    }
+}
+
+#[test]
 fn a_lone_agent_keeps_its_roles() {
     let mut hosts = Hosts::new(&["10.0.1.1"], "");
     hosts.agent_waits = vec![(0, Subject::OwnDisk)];
