@@ -64,7 +64,7 @@ impl LinkChecks {
 }
 
 /// Sends a request, and waits for the whole response.
-pub(super) async fn exchange(request: RequestBuilder) -> reqwest::Result<StatusCode> {
+async fn exchange(request: RequestBuilder) -> reqwest::Result<StatusCode> {
     let mut response = request.send().await?;
     while response.chunk().await?.is_some() {}
     Ok(response.status())

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tepui_agent_core::Agent;
-use tepui_proto::observation::Subject;
+use tepui_http::doctor::PROBE_PORT_HEADER;
+use tepui_proto::observation::{Cause, Subject};
 use tepui_proto::tepui::agent_link::Check;
 use tepui_proto::tepui::observation::probe_request::Peer;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::client::{CheckPool, exchange, find_cause};
+use super::client::{CheckPool, find_cause};
 use super::{ACTIVE_INTERVAL, LinkChecks, MAX_DEDICATED_INTERVAL, PADDING_HEADER};
 use crate::master_link::detector::CheckTarget;
 use crate::master_link::jitter;
@@ -121,11 +123,22 @@ impl LinkChecks {
             client.get(format!("http://{address}/health")).header(PADDING_HEADER, "x".repeat(PADDING_BYTES));
 
         let attempt = self.stats.disk.waits.begin(Subject::Agent(peer.agent_id().to_owned()));
-        let Some(cause) = find_cause(peer.address(), exchange(request).await) else {
+        let failure = match request.send().await {
+            Ok(response) => probe_task_port(address, response).await,
+            Err(error) => find_cause(peer.address(), Err(error)),
+        };
+        let Some(cause) = failure else {
             attempt.succeed();
             return None;
         };
         attempt.fail(cause);
         Some(peer)
     }
+}
+
+/// Connects to the port that stands for those of the agent's tasks, if its response names one.
+async fn probe_task_port(agent: SocketAddr, health: reqwest::Response) -> Option<Cause> {
+    let port: u16 = health.headers().get(PROBE_PORT_HEADER)?.to_str().ok()?.parse().ok()?;
+    let connected = timeout(PEER_TIMEOUT, TcpStream::connect((agent.ip(), port))).await;
+    (!matches!(connected, Ok(Ok(_)))).then_some(Cause::Port)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use tepui_proto::observation::{Observation, POLL_INTERVAL, Subject};
 use tepui_proto::tepui::agent_link::Check;
 use tokio::sync::watch;
@@ -10,7 +10,10 @@ use tokio::time::{sleep, timeout};
 
 use super::client::CheckPool;
 use super::{ACTIVE_INTERVAL, LinkChecks, MAX_DEDICATED_INTERVAL};
+use crate::security::MasterClient;
 
+/// A report without a response after this time is also sent on the link's connection.
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Keeps the connection for reports open. A TLS handshake may not pass a link that drops large packets.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Reports continue for this many polls after the last wait, so that the leader sees the recovery.
@@ -73,14 +76,33 @@ impl LinkChecks {
             let check = self.build_check(Some(observation)).await;
             let client = pool.client();
             let pause = sleep(ACTIVE_INTERVAL);
-            join_all(standbys.iter().map(|standby| self.post(client.clone(), standby, &check))).await;
+            join_all(standbys.iter().map(|standby| self.deliver(client.clone(), standby, &check))).await;
             pause.await;
         }
     }
 
     async fn report(&self, pool: &mut CheckPool<'_>, master: &str, observation: Option<Observation>) {
         let check = self.build_check(observation).await;
-        if let Err(error) = self.post(pool.client(), master, &check).await {
+        if check.observation.is_some() {
+            self.deliver(pool.client(), master, &check).await;
+        } else {
+            let _only_keepalive = self.post(pool.client(), master, &check).await;
+        }
+    }
+
+    /// The link has an open connection to every master, which still works where a new handshake does not.
+    async fn deliver(&self, client: MasterClient, master: &str, check: &Check) {
+        let post_after = |delay: Duration, client: MasterClient| {
+            Box::pin(async move {
+                sleep(delay).await;
+                self.post(client, master, check).await
+            })
+        };
+
+        let attempts =
+            [post_after(Duration::ZERO, client), post_after(FALLBACK_DELAY, self.security.client())];
+        let delivered = select_ok(attempts).await.map(drop);
+        if let Err(error) = delivered {
             tracing::debug!(master, %error, "failed to report the agent's waits");
         }
     }
