@@ -42,6 +42,8 @@ pub(super) struct Isolation {
     pub(super) heard_ms: u64,
     wait: ReportedWait,
     is_given_up: bool,
+    /// Whether its paths to other agents were found broken. Otherwise a firewall between all agents may explain them.
+    is_cut_off: bool,
 }
 
 impl AgentRules {
@@ -52,6 +54,7 @@ impl AgentRules {
         let mut impaired = find_cut_off_agents(round);
         // A firewall between agents that need nothing of each other is no fault.
         impaired.retain(|agent, _| panel.is_named_by_driver(agent) || !round.cluster.is_responsive(agent));
+        let cut_off: Vec<AgentId> = impaired.keys().cloned().collect();
 
         for (agent, report) in &round.evidence.agents {
             if report.is_blocked() {
@@ -77,7 +80,8 @@ impl AgentRules {
             round.conclude(Finding::ImpairedAgent { agent }, wait, action);
         }
 
-        for (agent, isolation) in &self.isolated {
+        for (agent, isolation) in &mut self.isolated {
+            isolation.is_cut_off |= cut_off.contains(agent);
             panel.add_suspect(round.now_ms, Lead::Agent, agent);
             round.verdicts.remove(&Finding::Overload { agent: agent.clone() });
             round.conclude(Finding::ImpairedAgent { agent: agent.clone() }, isolation.wait, Action::Moved);
@@ -115,7 +119,8 @@ impl AgentRules {
             self.probations.entry(agent.clone()).or_default().start(now_ms, FIRST_PROBATION_MS);
         }
 
-        let new = Isolation { since_ms: now_ms, heard_ms: now_ms, wait, is_given_up: false };
+        let new =
+            Isolation { since_ms: now_ms, heard_ms: now_ms, wait, is_given_up: false, is_cut_off: false };
         let isolation = self.isolated.entry(agent.clone()).or_insert(new);
         isolation.wait = wait;
         round.orders.push(Order::Isolate { agent: agent.clone(), waited_ms: wait.waited_ms });
@@ -142,7 +147,7 @@ impl AgentRules {
         self.isolated.retain(|agent, isolation| {
             let probation = self.probations.entry(agent.clone()).or_default();
             let is_heard = now_ms < isolation.heard_ms + MAX_SILENCE_MS;
-            if (is_heard && has_symptom(round, agent)) || mutant!("judge-never-releases") {
+            if (is_heard && has_symptom(round, agent, isolation)) || mutant!("judge-never-releases") {
                 probation.restart(now_ms);
             }
 
@@ -253,12 +258,16 @@ fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, Rep
 }
 
 /// Returns whether an isolated agent still shows a sign of its fault. That takes less evidence than the verdict did.
-fn has_symptom(round: &Round<'_, impl Cluster>, agent: &AgentId) -> bool {
-    if let Some(report) = round.evidence.agents.get(agent) {
-        let awaited = report.list_awaited_agents().filter(|peer| round.cluster.is_connected(peer));
-        if report.is_blocked() || awaited.count() > 1 {
-            return true;
-        }
+fn has_symptom(round: &Round<'_, impl Cluster>, agent: &AgentId, isolation: &Isolation) -> bool {
+    let is_blocked = round.evidence.agents.get(agent).is_some_and(|report| report.is_blocked());
+    is_blocked || (isolation.is_cut_off && has_broken_paths(round, agent))
+}
+
+fn has_broken_paths(round: &Round<'_, impl Cluster>, agent: &AgentId) -> bool {
+    if let Some(report) = round.evidence.agents.get(agent)
+        && report.list_awaited_agents().filter(|peer| round.cluster.is_connected(peer)).count() > 1
+    {
+        return true;
     }
 
     let subject = to_subject(agent);

@@ -175,6 +175,21 @@ fn an_agent_whose_reports_are_lost_is_judged_by_the_witnesses_unless_it_is_pause
 }
 
 #[test]
+fn a_firewall_between_all_agents_does_not_outlast_the_repair_of_a_disk() {
+    let mut hosts = Hosts::three();
+    for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        hosts.agent_waits.push((from, Subject::Agent(hosts.agents[to].id.to_string())));
+    }
+    hosts.agent_waits.push((0, Subject::OwnDisk));
+    hosts.run(4_000);
+    assert!(hosts.is_silent(0));
+
+    hosts.agent_waits.pop();
+    hosts.run(4_000);
+    assert!(!hosts.is_silent(0));
+}
+
+#[test]
 fn a_lone_agent_keeps_its_roles() {
     let mut hosts = Hosts::new(&["10.0.1.1"], "");
     hosts.agent_waits = vec![(0, Subject::OwnDisk)];
