@@ -70,6 +70,17 @@ fn only_a_stopped_master_is_to_be_started() {
 }
 
 #[test]
+fn both_ends_of_a_broken_link_are_named() {
+    let mut health = Health::default();
+    health.members.entry(1).or_default().unreachable.insert(2);
+    health.members.entry(2).or_default().fault = Some(Fault::Partitioned);
+
+    let problems = members::check(&members::list(&three_masters(), &health, Some(1)), 0);
+    assert_eq!(summarize(&problems), "master_impaired m2 link");
+    assert_eq!(problems[0].cause.why, "Its link to m1:1 is down.");
+}
+
+#[test]
 fn a_standby_that_takes_no_entries_is_reported_however_few_it_lacks() {
     for (seconds, expected) in [(2, ""), (3, "master_lagging m3 unknown")] {
         let mut health = Health::default();

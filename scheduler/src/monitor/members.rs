@@ -110,7 +110,7 @@ pub(super) fn check(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
     let tally = format!("{up} of {voters} masters are up{risk}");
 
     let problems = rows.iter().filter_map(|row| match (find_impairment(&row.health), row.state) {
-        (Some((fault, cause)), _) => Some(row.describe_impairment(fault, cause, now_ms)),
+        (Some((fault, cause)), _) => Some(row.describe_impairment(rows, fault, cause, now_ms)),
         (None, Down | Unreachable) => Some(row.describe_silence(&tally, now_ms)),
         (None, Lagging) => Some(row.describe_lag()),
         _ => None,
@@ -137,9 +137,19 @@ pub(super) fn check_other_disks(rows: &[MasterRow], known: &[Problem]) -> Vec<Pr
 }
 
 impl MasterRow {
-    fn describe_impairment(&self, fault: Fault, cause: FaultCause, now_ms: u64) -> Problem {
+    fn describe_impairment(&self, rows: &[Self], fault: Fault, cause: FaultCause, now_ms: u64) -> Problem {
         let kind = if cause == FaultCause::Disk { problem::MASTER_DISK } else { problem::MASTER_IMPAIRED };
-        let mut advice = fault::advise(&fault.to_string(), cause);
+
+        // Either end of a single broken link may be at fault.
+        let other_ends = rows.iter().filter(|other| other.health.unreachable.contains(&self.node_id));
+        let other_ends: Vec<_> = other_ends.map(|other| other.api.as_str()).collect();
+        let why = if fault == Fault::Partitioned && !other_ends.is_empty() {
+            format!("its link to {} is down", other_ends.join(" and "))
+        } else {
+            fault.to_string()
+        };
+
+        let mut advice = fault::advise(&why, cause);
         if fault == Fault::DiskFailed && !self.health.responds {
             advice.remedy += " Then start the master again.";
         }
