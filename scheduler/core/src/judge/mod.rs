@@ -7,7 +7,7 @@
 //! ```
 //!
 //! It reads the cluster through one trait and changes nothing but its own state, which is leader-local. An agent
-//! that waits for nothing, and for which nobody waits, has no entry in it.
+//! that waits for nothing, and for which no process waits, has no entry in it.
 
 mod agents;
 mod cluster;

@@ -91,7 +91,7 @@ impl Judge {
         self.evidence.leader_busy_ms = self.evidence.leader_busy_ms.max(at_ms);
     }
 
-    /// Records that the leader itself has not run for a while, which must count against nobody.
+    /// Records that the leader itself has not run for a while, which must count against no host.
     pub(crate) fn excuse_leader_pause(&mut self, now_ms: u64) {
         self.record_leader_busy(now_ms);
         self.agents.excuse_leader_pause(now_ms);
