@@ -135,6 +135,9 @@ impl Cluster {
         let mut config = Config::new(id, self.data_dir(id), listen, peer);
         config.timing = Timing { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1000 };
         config.leader_contact_timeout = Duration::from_secs(3);
+        // The replicas share the host's disk, whose free space must not move the leadership.
+        config.disk.low_bytes = 2 << 20;
+        config.disk.full_bytes = 1 << 20;
         config.join = self.joins.get(&id).cloned();
         (self.adjust)(&mut config);
         config
