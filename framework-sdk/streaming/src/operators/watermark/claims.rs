@@ -1,7 +1,8 @@
 //! Claims: the unconfirmed times with which producers have ended.
 //!
 //! A producer's last record may be an outlier, or the first after a long gap. Only a later record can tell. If none
-//! arrives, the claim closes the windows that were open before it.
+//! arrives, the claim closes the windows that were open before it. That is a guess, so it is remembered as a
+//! [`GuessedAdvance`], which explains the records that it makes late.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,23 @@ pub(crate) struct Claim {
     pub(crate) time_ms: i64,
     /// It closes only windows that begin by this time. A later one may be that of another outlier.
     pub(crate) previous_ms: Option<i64>,
+}
+
+/// Records that can close windows, although no counted record has confirmed their time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GuessCause {
+    LastRecord { producer: String, time_ms: i64 },
+    FilteredRecords { producer: String, time_ms: i64 },
+}
+
+/// An advance of the watermark with which the confirmed times have not caught up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GuessedAdvance {
+    /// That of the last guess, if there were several.
+    pub(crate) cause: GuessCause,
+    /// Where the watermark would be without guesses.
+    pub(crate) certain_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,5 +89,10 @@ impl ClaimTable {
 
     pub(super) fn find_latest(&self) -> Option<Claim> {
         self.by_producer.values().copied().max()
+    }
+
+    pub(super) fn explain_latest(&self) -> Option<GuessCause> {
+        let (producer, claim) = self.by_producer.iter().max_by_key(|(_, claim)| **claim)?;
+        Some(GuessCause::LastRecord { producer: producer.clone(), time_ms: claim.time_ms })
     }
 }

@@ -21,6 +21,7 @@ mod tracker;
 
 use std::time::Duration;
 
+pub(crate) use self::claims::{GuessCause, GuessedAdvance};
 pub(crate) use self::recorder::{RecentTimes, TimeRecorder};
 pub(crate) use self::tracker::{BatchContext, EventProgress, Holder, WatermarkTracker};
 use crate::language::job::{Input, Job};
@@ -90,6 +91,11 @@ impl WatermarkPolicy {
     /// Returns the latest event time that can count while the wall clock shows `clock_ms`.
     pub(crate) fn find_ceiling(&self, clock_ms: i64) -> i64 {
         if self.allows_future { i64::MAX } else { clock_ms }
+    }
+
+    /// Returns whether the job waits to see if a last record is an outlier.
+    pub(crate) fn waits_for_confirmation(&self) -> bool {
+        self.idle_ms > 0
     }
 
     /// Names a producer for the job's status.

@@ -23,6 +23,9 @@ pub(crate) struct RecentTimes {
     /// Those of all records, if too few have counted to show the producer's time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) seen_ms: Vec<i64>,
+    /// The latest of those that were late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) late_ms: Option<i64>,
 }
 
 impl RecentTimes {
@@ -36,6 +39,7 @@ impl RecentTimes {
         append_recent(&mut self.counted_ms, &later.counted_ms);
         append_recent(&mut self.seen_ms, &later.seen_ms);
         self.last_ms = later.last_ms.or(self.last_ms);
+        self.late_ms = later.late_ms.max(self.late_ms);
     }
 }
 
@@ -66,6 +70,7 @@ impl TimeRing {
 pub(crate) struct TimeRecorder {
     seen: TimeRing,
     counted: TimeRing,
+    late_ms: Option<i64>,
     sender: Option<String>,
     runs: usize,
     /// By split and sender, with the number of the last run.
@@ -87,6 +92,11 @@ impl TimeRecorder {
         self.counted.push(event_ms);
     }
 
+    /// Notes that a record is missing from some or all of its windows.
+    pub(crate) fn mark_late(&mut self, event_ms: i64) {
+        self.late_ms = self.late_ms.max(Some(event_ms));
+    }
+
     /// Attributes the next records of a WAL to `sender`.
     pub(crate) fn begin_request(&mut self, wal: &str, sender: &str) {
         if self.sender.as_deref() != Some(sender) {
@@ -100,13 +110,14 @@ impl TimeRecorder {
         let sender = self.sender.take();
         let seen_ms = self.seen.take();
         let counted_ms = self.counted.take();
+        let late_ms = self.late_ms.take();
         let last_ms = seen_ms.last().copied();
         if sender.is_none() && last_ms.is_none() {
             return;
         }
 
         let (run, times) = self.ended.entry((split.to_owned(), sender)).or_default();
-        times.append(&RecentTimes { counted_ms, last_ms, seen_ms, ..RecentTimes::default() });
+        times.append(&RecentTimes { counted_ms, last_ms, seen_ms, late_ms, ..RecentTimes::default() });
         if times.counted_ms.len() > 1 {
             times.seen_ms.clear();
         }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::claims::{Claim, ClaimTable};
+use super::claims::{Claim, ClaimTable, GuessCause, GuessedAdvance};
 use super::estimate::{MAJORITY, TimeEstimate, append_recent, find_majority};
 use super::{MAX_CLOCK_SKEW_MS, ProducerKind, RecentTimes, WatermarkPolicy};
 
@@ -51,6 +51,8 @@ pub(crate) struct EventProgress {
     pub(crate) reached_ms: Option<i64>,
     /// Open windows close as if it followed this one.
     pub(crate) closing_ms: Option<i64>,
+    /// The same without filtered records.
+    pub(crate) confirmed_ms: Option<i64>,
     pub(crate) claim: Option<Claim>,
     pub(crate) holder: Option<Holder>,
     /// The slowest of the producers that are no longer waited for.
@@ -79,6 +81,11 @@ pub(crate) struct WatermarkTracker {
     /// How far the records have come that were filtered or late since the last counted one.
     #[serde(skip_serializing_if = "Option::is_none")]
     uncounted_ms: Option<i64>,
+    /// The producer of those records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uncounted_by: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) guess: Option<GuessedAdvance>,
     seen_at: i64,
     counted_at: i64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -143,6 +150,19 @@ impl WatermarkTracker {
         self.latest_ms().max(self.claims.find_latest().map(|claim| claim.time_ms))
     }
 
+    /// Returns the record behind [`EventProgress::claim`].
+    pub(crate) fn explain_claim(&self) -> Option<GuessCause> {
+        self.claims.explain_latest()
+    }
+
+    /// Returns the records that take [`EventProgress::closing_ms`] beyond the confirmed time.
+    pub(crate) fn explain_closing(&self) -> Option<GuessCause> {
+        Some(GuessCause::FilteredRecords {
+            producer: self.uncounted_by.clone()?,
+            time_ms: self.uncounted_ms?,
+        })
+    }
+
     /// Takes the reports of a batch's slots, in input order. Returns the confirmed time in each of their splits.
     pub(crate) fn observe(
         &mut self,
@@ -204,11 +224,11 @@ impl WatermarkTracker {
 
         let ceiling_ms = policy.find_ceiling(batch.clock_ms);
         let limit_ms = hold.as_ref().map_or(Some(ceiling_ms), |(held_ms, _)| Some(ceiling_ms).min(*held_ms));
+        let confirmed_ms = self.latest_ms().min(limit_ms);
         let has_waited = |since: i64| !policy.is_finite && batch.running_ms - since >= policy.idle_ms;
 
         // Without a hold, the producer that was ahead may have been wrong, and the others may return.
-        let reached_ms =
-            if hold.is_some() || policy.idle_ms == 0 { self.latest_ms().min(limit_ms) } else { None };
+        let reached_ms = if hold.is_some() || policy.idle_ms == 0 { confirmed_ms } else { None };
         let uncounted_ms = if has_waited(self.counted_at) { self.uncounted_ms } else { None };
         let closing_ms = self.latest_ms().max(uncounted_ms).min(limit_ms);
         let claim = if has_waited(self.seen_at) { self.claims.find_latest() } else { None };
@@ -227,7 +247,7 @@ impl WatermarkTracker {
         let is_fast =
             |name: &&str| self.producers[*name].last_ms > ceiling_ms.saturating_add(MAX_CLOCK_SKEW_MS);
         let fast_producer = active.iter().map(|(_, name)| *name).find(is_fast).map(str::to_owned);
-        EventProgress { reached_ms, closing_ms, claim, holder, slow_producer, fast_producer }
+        EventProgress { reached_ms, closing_ms, confirmed_ms, claim, holder, slow_producer, fast_producer }
     }
 
     fn update_times(
@@ -237,13 +257,13 @@ impl WatermarkTracker {
         batch: &BatchContext<'_>,
     ) {
         let mut votes = Vec::new();
-        let mut uncounted_ms = None;
+        let mut uncounted: Option<(i64, &String)> = None;
         for (name, times) in merged {
             let producer =
                 self.producers.entry((*name).clone()).or_insert_with(|| Producer::new(batch.running_ms));
             producer.observe(times, policy, batch);
             self.seen_at = batch.running_ms;
-            uncounted_ms = uncounted_ms.max(producer.find_uncounted(policy, batch));
+            uncounted = uncounted.max(producer.find_uncounted(policy, batch).map(|time_ms| (time_ms, *name)));
 
             // A few records confirm their producer's time, but are only votes on that of the job.
             let confirmed_ms = producer.time.confirmed_ms;
@@ -255,11 +275,13 @@ impl WatermarkTracker {
         }
 
         self.latest.observe(&votes, policy, batch);
-        if votes.is_empty() {
-            self.uncounted_ms = uncounted_ms.or(self.uncounted_ms);
-        } else {
+        if !votes.is_empty() {
             self.uncounted_ms = None;
+            self.uncounted_by = None;
             self.counted_at = batch.running_ms;
+        } else if let Some((time_ms, name)) = uncounted {
+            self.uncounted_ms = Some(time_ms);
+            self.uncounted_by = Some(name.clone());
         }
     }
 

@@ -474,6 +474,7 @@ impl SlotRunner {
         progress: &mut SlotProgress,
     ) -> Result<(), Box<RecordError>> {
         progress.late += 1;
+        progress.times.mark_late(time_ms);
         progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, row));
 
         let is_kept = match progress.dead_letters.late_room {

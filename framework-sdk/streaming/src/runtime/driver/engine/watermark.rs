@@ -12,10 +12,11 @@ use super::{Engine, SlotExecutor, blocking, millis};
 use crate::connectors::source::Scan;
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::received::{SENDER_PREFIX, UNSEEN_KEY};
-use crate::language::job::{Input, Job, OnBadRecord};
+use crate::language::job::{Input, Job, OnBadRecord, Window};
 use crate::language::time::format_rfc3339_ms;
 use crate::operators::watermark::{
-    BatchContext, EventProgress, Holder, MAX_CLOCK_SKEW_MS, RecentTimes, WatermarkPolicy, WatermarkTracker,
+    BatchContext, EventProgress, GuessCause, GuessedAdvance, Holder, MAX_CLOCK_SKEW_MS, RecentTimes,
+    WatermarkPolicy, WatermarkTracker,
 };
 use crate::operators::watermark_ms;
 use crate::runtime::batch::{self, SlotResult};
@@ -28,6 +29,7 @@ use crate::storage::register::{Plan, PlanStamp, RegisterExtension, RegisterStore
 
 const WATERMARK_AHEAD: ProblemKind = ProblemKind("watermark_ahead");
 const RECORDS_AHEAD: ProblemKind = ProblemKind("records_ahead");
+const CLOSED_EARLY: ProblemKind = ProblemKind("windows_closed_early");
 /// If scans are further apart than the batch interval and this, the driver was not watching its source.
 const MAX_SCAN_DELAY: Duration = Duration::from_secs(2);
 
@@ -126,6 +128,10 @@ impl<S, X, P> Engine<S, X, P> {
 
         results.sort_by_key(|result| result.slot);
         let reports: Vec<_> = results.iter_mut().flat_map(|result| take_reports(plan, result)).collect();
+        if let Some(guess) = &tracker.guess {
+            self.report_wrong_guess(guess, &reports, &policy);
+        }
+
         let stamp = self.extension.stamp.unwrap_or_default();
         let planned = self.register.planned_position();
         let split_times =
@@ -143,7 +149,66 @@ impl<S, X, P> Engine<S, X, P> {
         if let Some(shards) = &mut self.shards {
             shards.set_confirmed_time(tracker.find_horizon().unwrap_or(i64::MAX));
         }
-        self.find_watermark(&self.time.progress, plan.end_of_input)
+
+        let next_ms = self.find_watermark(&self.time.progress, plan.end_of_input);
+        let may_guess = policy.waits_for_confirmation() && !plan.end_of_input;
+        tracker.guess = if may_guess { self.find_guess(tracker, next_ms) } else { None };
+        next_ms
+    }
+
+    /// Returns the part of the watermark `next_ms` that rests on unconfirmed times.
+    fn find_guess(&self, tracker: &WatermarkTracker, next_ms: Option<i64>) -> Option<GuessedAdvance> {
+        let progress = &self.time.progress;
+        let committed_ms = self.register.committed.watermark_ms;
+        let earlier_ms = tracker.guess.as_ref().map_or(committed_ms, |guess| guess.certain_ms);
+        let confirmed_ms = watermark_ms(&self.setup.job, progress.confirmed_ms, false);
+        let certain_ms = earlier_ms.max(confirmed_ms).max(self.idle_watermark_ms);
+        if next_ms <= certain_ms {
+            return None;
+        }
+
+        let without_claim = EventProgress { claim: None, ..progress.clone() };
+        let cause = if next_ms == committed_ms {
+            tracker.guess.as_ref()?.cause.clone()
+        } else if self.find_watermark(&without_claim, false) < next_ms {
+            tracker.explain_claim()?
+        } else {
+            tracker.explain_closing()?
+        };
+        Some(GuessedAdvance { cause, certain_ms })
+    }
+
+    /// Raises a problem if a record of the batch is missing from a window that only `guess` has closed.
+    fn report_wrong_guess(&self, guess: &GuessedAdvance, reports: &[RecentTimes], policy: &WatermarkPolicy) {
+        let job = &self.setup.job;
+        let Some(late_ms) = reports.iter().filter_map(|report| report.late_ms).max() else { return };
+        let is_caused = match job.aggregate.as_ref().map(|aggregate| aggregate.window) {
+            Some(Window::Session { .. }) => Some(late_ms) >= guess.certain_ms,
+            _ => self.find_last_end(late_ms) > guess.certain_ms,
+        };
+        if !is_caused {
+            return;
+        }
+
+        let cause = match &guess.cause {
+            GuessCause::LastRecord { producer, time_ms } => format!(
+                "the record with the time {}, the last of {} before a pause",
+                format_rfc3339_ms(*time_ms),
+                policy.describe(producer)
+            ),
+            GuessCause::FilteredRecords { producer, time_ms } => format!(
+                "filtered records that had reached the time {} in {}",
+                format_rfc3339_ms(*time_ms),
+                policy.describe(producer)
+            ),
+        };
+        let message = format!("records are late because their windows were closed by {cause}");
+        let remedy = format!(
+            "correct that producer's times, or raise `source.event_time.max_idle` above the pauses between unfiltered \
+             records; {} explains how to count the late ones",
+            self.describe_reset_command()
+        );
+        self.stalls.problems().raise_until_dismissed(CLOSED_EARLY, &job.name, &message, &remedy);
     }
 
     /// Returns whether a wait has ended, so that a batch without records would advance the watermark.

@@ -202,3 +202,49 @@ async fn neither_a_last_record_nor_the_idle_timeout_moves_the_watermark_to_an_ea
         assert_eq!(fixture.stored_register().await["committed"]["watermark_ms"], 100, "{key}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_record_that_an_unconfirmed_time_makes_late_is_a_problem_that_names_it() {
+    let outlier = records(10..11, |_| HOUR_MS);
+    let filtered = records(100..110, |_| HOUR_MS);
+    let confirmed = records(10..20, |_| HOUR_MS);
+    let by_outlier = "the record with the time 1970-01-01T01:00:00";
+    let by_filtered = "filtered records that had reached the time 1970-01-01T01:00:00";
+    for (ending, max_idle, next_ms, late, cause) in [
+        (&outlier, "2s", 1060, 1, Some(by_outlier)),
+        (&filtered, "2s", 1060, 1, Some(by_filtered)),
+        // The remedy.
+        (&outlier, "1m", 1060, 0, None),
+        (&filtered, "1m", 1060, 0, None),
+        // A sparse stream continues.
+        (&outlier, "2s", HOUR_MS, 0, None),
+        // These are late without a guess.
+        (&outlier, "2s", 900, 1, None),
+        (&confirmed, "2s", 1060, 1, None),
+    ] {
+        let fixture = Fixture::new();
+        let filter: toml::Table = "filter = 'n < 100'".parse().unwrap();
+        let operators = Value::Array(vec![filter.into()]);
+        let job = build_live_job(
+            &fixture,
+            &[("source.event_time.max_idle", max_idle.into()), ("operators", operators)],
+        );
+        write(&fixture.input("a.csv"), &(records(0..10, |_| 1050) + ending.as_str()));
+        run_for(&fixture, &job, 8, None).await;
+
+        write(&fixture.input("b.csv"), &records(20..21, |_| next_ms));
+        run_for(&fixture, &job, 3, None).await;
+
+        let stored = fixture.stored_register().await;
+        assert_eq!(stored["totals"]["dropped_late"], late, "{stored}");
+        let kinds = list_problems(&fixture).await;
+        match cause {
+            Some(cause) => {
+                assert_eq!(kinds, ["windows_closed_early"], "{stored}");
+                let problem = stored["problems"][0].to_string();
+                assert!(problem.contains(cause) && problem.contains("file a.csv"), "{problem}");
+            }
+            None => assert!(kinds.is_empty(), "{stored}"),
+        }
+    }
+}
