@@ -115,6 +115,8 @@ impl ChangePlan {
             changes.push("notation");
         }
 
+        let detected =
+            job.with_detected_format(stored.file_selection().and_then(|selection| selection.format));
         let mut notes = Vec::new();
         if conflicts.is_empty() {
             notes.extend(describe_notation_change(&reread, signature.is_stateful));
@@ -136,7 +138,7 @@ impl ChangePlan {
                             does that";
                 notes.push(note.to_owned());
             }
-            notes.extend(job.describe_outdated_rules());
+            notes.extend(detected.describe_outdated_rules());
         }
 
         Self {
@@ -147,7 +149,7 @@ impl ChangePlan {
             has_state: old.unwrap_or(&signature).is_stateful,
             stored_rules: stored.rules.number(),
             rules: job.rules.number(),
-            missing_corrections: job.list_missing_corrections().into_iter().map(str::to_owned).collect(),
+            missing_corrections: detected.list_missing_corrections().into_iter().map(str::to_owned).collect(),
             changes: changes.into_iter().map(str::to_owned).collect(),
             conflicts,
             notes,

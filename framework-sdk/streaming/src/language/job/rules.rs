@@ -3,6 +3,8 @@
 //! A correction that keeps the meaning of stored state applies to every job, and is not listed here. For the others,
 //! code asks [`Rules::applies`] and never compares versions.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::parse::section::Section;
@@ -225,6 +227,20 @@ impl Rules {
 }
 
 impl Job {
+    /// Returns the job whose missing corrections to list: some depend on a `format` that only its files have shown.
+    pub(crate) fn with_detected_format(&self, format: Option<FileFormat>) -> Cow<'_, Self> {
+        let is_unset = matches!(&self.source.input, Input::Files(dir) if dir.format.is_none());
+        if !is_unset || self.rules == Rules::default() {
+            return Cow::Borrowed(self);
+        }
+
+        let mut job = self.clone();
+        if let Input::Files(dir) = &mut job.source.input {
+            dir.format = format;
+        }
+        Cow::Owned(job)
+    }
+
     /// Returns the corrections that the job lacks, because it keeps the rules of its position.
     pub(crate) fn list_missing_corrections(&self) -> Vec<&'static str> {
         self.rules.list_corrections(Rules::default(), self)

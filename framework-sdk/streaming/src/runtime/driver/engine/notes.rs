@@ -47,7 +47,8 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(job.check_partial_key());
         notes.extend(job.change_stream_warnings().into_iter().take(1));
         notes.extend(list_output_notes(job, &register.totals, extension.waiting_output.as_ref()));
-        notes.extend(job.describe_outdated_rules());
+        let format = extension.files.as_ref().and_then(|index| index.selection.format);
+        notes.extend(job.with_detected_format(format).describe_outdated_rules());
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
         );

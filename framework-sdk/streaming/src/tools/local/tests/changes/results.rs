@@ -87,6 +87,20 @@ async fn state_under_rules_3_adopts_only_corrections_that_do_not_affect_it() {
 }
 
 #[tokio::test]
+async fn a_plan_names_the_corrections_for_a_format_that_only_the_files_show() {
+    let fixture = Fixture::new();
+    fs::remove_file(fixture.dir.path().join("in/a.csv")).unwrap();
+    fs::write(fixture.dir.path().join("in/a.jsonl"), "{\"n\":1}\n".repeat(30)).unwrap();
+    fixture.run_until(&[], Point::Published, 1).await;
+    let mut stored = fixture.stored().await;
+    stored["rules"] = "v3".into();
+    fixture.register.replace(&stored);
+
+    let missing = fixture.plan_change(&[]).await.missing_corrections;
+    assert!(missing.concat().contains("a JSON member that disappears"), "{missing:?}");
+}
+
+#[tokio::test]
 async fn a_window_is_labeled_with_its_own_day() {
     for (keys, zone, expected) in [
         ("", ", 'Europe/Berlin'", "2024-03-01,2024-03"),
