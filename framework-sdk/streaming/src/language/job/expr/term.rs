@@ -158,10 +158,15 @@ impl Term {
                 .compute(row)
                 .and_then(|left| function.apply_exactly(&left, &right.compute(row)?, Type::Decimal)),
             Self::Call { function, arguments } => match &**function {
-                ScalarFunction::Cast { .. } | ScalarFunction::TryCast(_) => arguments[0].compute(row),
+                ScalarFunction::Cast { .. } | ScalarFunction::TryCast(_) => match arguments[0].compute(row) {
+                    Ok(number) if number.as_value().is_some_and(Value::is_fractional_zero) => {
+                        return arguments[0].is_nonzero(row);
+                    }
+                    number => number,
+                },
                 // The others pass on the 0 of such a step.
-                ScalarFunction::Convert(cast)
-                    if cast.from.is_decimal() && cast.to.is_decimal() && cast.size.is_none() =>
+                ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast)
+                    if is_fractional(cast.from) && is_fractional(cast.to) && cast.size.is_none() =>
                 {
                     return arguments[0].is_nonzero(row);
                 }
@@ -196,7 +201,51 @@ impl Term {
             }
             _ => self.compute(row),
         };
-        number.is_ok_and(|number| number.is_nonzero())
+        if number.is_ok_and(|number| number.is_nonzero()) {
+            return true;
+        }
+
+        let Some(restored) = self.restore_digits(row) else { return false };
+        restored.compute(row).is_ok_and(|number| number.is_nonzero())
+    }
+
+    /// Returns this term with an exact cast for each `try_cast` that rounds a number of `row` to 0, if there is one.
+    fn restore_digits(&self, row: &[Value]) -> Option<Self> {
+        match self {
+            Self::Call { function, arguments }
+                if matches!(**function, ScalarFunction::TryCast(Type::Decimal)) =>
+            {
+                let operand = &arguments[0];
+                let is_zeroed =
+                    operand.compute(row).ok()?.is_nonzero() && self.evaluate(row).ok()?.is_decimal_zero();
+                is_zeroed
+                    .then(|| operand.clone().convert(Conversion::new(Type::Decimal, Type::Decimal, None)))
+            }
+            Self::Call { function, arguments } => {
+                let mut restored: Option<Vec<Self>> = None;
+                for (index, argument) in arguments.iter().enumerate() {
+                    if let Some(term) = argument.restore_digits(row) {
+                        restored.get_or_insert_with(|| arguments.clone())[index] = term;
+                    }
+                }
+                restored.map(|arguments| Self::Call { function: function.clone(), arguments })
+            }
+            Self::Exact { function, left, right, kind } => {
+                match (left.restore_digits(row), right.restore_digits(row)) {
+                    (None, None) => None,
+                    (new_left, new_right) => Some(Self::Exact {
+                        function: *function,
+                        left: new_left.map_or_else(|| left.clone(), Box::new),
+                        right: new_right.map_or_else(|| right.clone(), Box::new),
+                        kind: *kind,
+                    }),
+                }
+            }
+            Self::Case { operand, branches, otherwise } => {
+                choose_branch(operand, branches, otherwise, row).ok()?.restore_digits(row)
+            }
+            _ => None,
+        }
     }
 
     /// Returns a cast of this term under the current rules.
@@ -244,6 +293,10 @@ impl Term {
             Self::BatchTime(None) => Err(EvalError::Invalid("`now()` is not available here")),
         }
     }
+}
+
+fn is_fractional(kind: Type) -> bool {
+    kind.is_decimal() || kind == Type::Float
 }
 
 /// Returns the term that gives a `case` its value.

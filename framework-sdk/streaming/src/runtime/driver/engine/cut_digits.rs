@@ -33,8 +33,8 @@ impl<S, X, P> Engine<S, X, P> {
             "`double precision`"
         };
         let remedy = format!(
-            "cast the result to {types}; rescale one that is a float already; if 0 is right, ask for it with \
-             `round(…, 6)`; if this problem outlasts the change, run `tepui stream dismiss {} {}`",
+            "cast the result to {types}, and use that type in any `try_cast`; rescale a float; if 0 is right, ask \
+             for it with `round(…, 6)`; if this problem outlasts the change, run `tepui stream dismiss {} {}`",
             self.setup.job.name, ROUNDED_TO_ZERO.0
         );
         self.stalls.problems().raise(ROUNDED_TO_ZERO, &message, &remedy);

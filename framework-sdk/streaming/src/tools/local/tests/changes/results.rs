@@ -261,3 +261,19 @@ async fn a_result_that_becomes_zero_is_a_problem_until_the_job_follows_the_remed
         assert!(fixture.output("out").contains("x 0.0000000"), "{}", fixture.output("out"));
     }
 }
+
+#[tokio::test]
+async fn a_float_that_underflows_before_or_after_an_aggregation_is_a_problem() {
+    for (value, is_reported) in [
+        ("min(exp(-1000 - n))", true),
+        ("exp(-1000 * count(*))", true),
+        ("max(n * 1e-200) * 1e-200", true),
+        ("min(n * 1e-200) * 1e-200", false),
+        ("1 / (1 + exp(-1000 * count(*)))", false),
+    ] {
+        let fixture = Fixture::new();
+        let query = sql(&format!("SELECT count(*) AS c, {value} AS x FROM source"));
+        fixture.run_until(&[ENDLESS, &query], Point::Published, 1).await;
+        assert_eq!(fixture.has_problem("rounded_to_zero").await, is_reported, "{value}");
+    }
+}
