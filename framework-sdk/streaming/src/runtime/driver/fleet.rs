@@ -24,7 +24,7 @@ const FETCH_TIMEOUT_MS: u64 = 600_000;
 const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
 const RECONNECT_TIMEOUT_MS: u64 = 5_000;
-/// The same while no executor on another agent responds. By then, the judge has moved a driver that is cut off.
+/// The same while no executor on another agent responds, and either end may be at fault. The judge acts sooner.
 const ISOLATED_TIMEOUT_MS: u64 = 30_000;
 /// A running task that is not connected is reported to the judge after this time.
 const ABSENCE_REPORT_MS: u64 = 2_000;
@@ -45,6 +45,8 @@ struct ExecutorTask {
     running: bool,
     /// Launched by this driver, and never connected.
     awaiting_connect: bool,
+    /// Found running, and never connected. It may be unable to work with this driver.
+    is_inherited: bool,
     /// When it entered its current state or lost its connection.
     since_ms: u64,
     killed: bool,
@@ -93,6 +95,8 @@ pub(crate) struct Fleet {
     receivers: ReceiverTasks,
     /// Agents whose executors have become unreachable, until those return or are replaced.
     lost_agents: BTreeSet<String>,
+    /// Until when the driver counts as cut off. After a repair, its executors do not all reconnect at once.
+    cut_off_until_ms: u64,
 }
 
 impl Fleet {
@@ -115,6 +119,7 @@ impl Fleet {
             own_agent: None,
             receivers: ReceiverTasks::default(),
             lost_agents: BTreeSet::new(),
+            cut_off_until_ms: 0,
         }
     }
 
@@ -160,6 +165,7 @@ impl Fleet {
             agent: agent.clone(),
             running,
             awaiting_connect: false,
+            is_inherited: true,
             since_ms: now_ms,
             killed: false,
             is_silent: agent.is_some() && agent == self.silent_agent,
@@ -185,6 +191,7 @@ impl Fleet {
         for task in &connected {
             let Some(executor) = self.tasks.get_mut(task) else { continue };
             executor.awaiting_connect = false;
+            executor.is_inherited = false;
             if let Some(agent) = &executor.agent {
                 self.unshared_agents.remove(agent);
                 self.sharing_confirmed |= self.driver_agent.as_ref() != Some(agent);
@@ -269,10 +276,23 @@ impl Fleet {
         agents.chain(&self.lost_agents).map(String::as_str).collect()
     }
 
+    /// Returns whether no executor on another agent works.
+    fn is_isolated(&self) -> bool {
+        let mut working = self.working().filter_map(|task| self.tasks.get(task));
+        !working.any(|executor| self.find_remote_agent(executor).is_some())
+    }
+
+    /// Executors on several agents do not freeze at once, so the fault is then that of the driver's host.
+    fn is_cut_off(&self) -> bool {
+        let running = self.tasks.values().filter(|executor| executor.running && !executor.killed);
+        let agents: BTreeSet<&String> =
+            running.filter_map(|executor| self.find_remote_agent(executor)).collect();
+        agents.len() > 1 && self.is_isolated()
+    }
+
     /// Returns the running tasks whose absence may be the fault of the driver's host or of a link.
     fn list_spared(&self, now_ms: u64) -> BTreeSet<String> {
-        let mut working = self.working().filter_map(|task| self.tasks.get(task));
-        let is_isolated = !working.any(|executor| self.find_remote_agent(executor).is_some());
+        let is_isolated = self.is_isolated();
 
         let mut spared = BTreeSet::new();
         for (task, executor) in &self.tasks {
@@ -281,7 +301,8 @@ impl Fleet {
             }
 
             let awaits_judge = is_isolated && now_ms.saturating_sub(executor.since_ms) < ISOLATED_TIMEOUT_MS;
-            if awaits_judge || self.receivers.spared.contains(task) {
+            let awaits_repair = now_ms < self.cut_off_until_ms && !executor.is_inherited;
+            if awaits_judge || awaits_repair || self.receivers.spared.contains(task) {
                 spared.insert(task.clone());
             }
         }
@@ -368,6 +389,10 @@ impl Fleet {
     /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each
     /// is returned once.
     pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
+        if self.is_cut_off() {
+            self.cut_off_until_ms = now_ms + RECONNECT_TIMEOUT_MS;
+        }
+
         let excess = self.working().count().saturating_sub(self.desired as usize);
         let excess_tasks: BTreeSet<String> = self.working().rev().take(excess).cloned().collect();
         let spared = self.list_spared(now_ms);
@@ -433,6 +458,7 @@ impl Fleet {
             agent,
             running: false,
             awaiting_connect: true,
+            is_inherited: false,
             since_ms: now_ms,
             killed: false,
             is_silent: false,

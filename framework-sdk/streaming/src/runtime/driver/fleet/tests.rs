@@ -216,6 +216,18 @@ fn a_driver_that_reaches_no_other_agent_reports_them_and_kills_nobody() {
 }
 
 #[test]
+fn a_driver_that_stays_cut_off_keeps_its_executors_until_they_could_reconnect() {
+    let mut fleet = lose_all_but(&["x1", "x2", "x3"]);
+    connect(&mut fleet, 0, &["x1"]);
+    let repaired_ms = 10 * ISOLATED_TIMEOUT_MS;
+    assert!(fleet.take_surplus(repaired_ms).is_empty());
+
+    connect(&mut fleet, repaired_ms, &["x1", "x2"]);
+    assert!(fleet.take_surplus(repaired_ms + RECONNECT_TIMEOUT_MS - 1).is_empty());
+    assert_eq!(names(fleet.take_surplus(repaired_ms + RECONNECT_TIMEOUT_MS)), ["x3"]);
+}
+
+#[test]
 fn receivers_that_are_spared_or_impaired_are_replaced_but_never_killed() {
     let only = |task: &str| BTreeSet::from([task.to_owned()]);
     let mut fleet = lose_all_but(&["x1"]);

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tepui_proto::observation::{Cause, POLL_INTERVAL, Recorder, Subject};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -50,6 +50,33 @@ enum WalContact {
     Responds,
     BrokenDisk,
     Silent,
+}
+
+/// What the driver reaches on the host of an absent receiver: its agent, and the port of its WAL server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HostContact {
+    Unreachable,
+    AgentOnly,
+    AgentAndPort,
+}
+
+/// The consecutive checks that the agent of an absent receiver has passed.
+#[derive(Clone, Copy, Debug, Default)]
+struct PassedChecks {
+    count: u32,
+    /// In any of them. The kernel accepts connections for a frozen process only until its backlog is full.
+    has_open_port: bool,
+}
+
+impl PassedChecks {
+    /// A driver that `is_isolated` reaches no executor on another agent, so a firewall may explain the absence.
+    fn is_stuck(self, wal: WalContact, is_isolated: bool) -> bool {
+        if wal == WalContact::Silent {
+            self.count >= FROZEN_CHECKS && (self.has_open_port || !is_isolated)
+        } else {
+            self.count >= DISCONNECTED_CHECKS && !is_isolated
+        }
+    }
 }
 
 /// Reports the peers while polled.
@@ -139,22 +166,26 @@ fn find_wal_contact(client: &WalClient, peer: &Peer) -> WalContact {
 
 /// Finds the absent receivers whose agents respond. Only these would be helped by a restart.
 async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infallible {
-    let mut passed: BTreeMap<String, u32> = BTreeMap::new();
+    let mut passed: BTreeMap<String, PassedChecks> = BTreeMap::new();
     loop {
         let mut peers = connected.peers.borrow().clone();
         let is_isolated = peers.iter().all(|peer| peer.contact != Contact::Responds);
         peers.retain(|peer| peer.contact != Contact::Responds);
-        let results = join_all(peers.iter().map(|peer| is_agent_reachable(client, peer))).await;
+        let results = join_all(peers.iter().map(|peer| check_host(client, peer))).await;
 
         let previous = std::mem::take(&mut passed);
         let mut stuck = BTreeSet::new();
-        for (peer, _) in peers.iter().zip(results).filter(|(_, is_reachable)| *is_reachable) {
-            let checks = previous.get(&peer.task).unwrap_or(&0) + 1;
+        for (peer, result) in peers.iter().zip(results) {
+            if result == HostContact::Unreachable {
+                continue;
+            }
+
+            let mut checks = previous.get(&peer.task).copied().unwrap_or_default();
+            checks.count += 1;
+            checks.has_open_port |= result == HostContact::AgentAndPort;
             passed.insert(peer.task.clone(), checks);
 
-            let is_frozen = find_wal_contact(client, peer) == WalContact::Silent;
-            let required = if is_frozen { FROZEN_CHECKS } else { DISCONNECTED_CHECKS };
-            if checks >= required {
+            if checks.is_stuck(find_wal_contact(client, peer), is_isolated) {
                 stuck.insert(peer.task.clone());
             }
         }
@@ -168,9 +199,18 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
     }
 }
 
-async fn is_agent_reachable(client: &WalClient, peer: &Peer) -> bool {
-    let Some(address) = find_disk(client, peer).and_then(|disk| disk.agent_address) else { return false };
-    matches!(timeout(HOST_CHECK_INTERVAL, request_health(address)).await, Ok(Ok(_)))
+async fn check_host(client: &WalClient, peer: &Peer) -> HostContact {
+    let Some(disk) = find_disk(client, peer) else { return HostContact::Unreachable };
+    let Some(agent_address) = disk.agent_address else { return HostContact::Unreachable };
+
+    let agent = timeout(HOST_CHECK_INTERVAL, request_health(agent_address));
+    let port = timeout(HOST_CHECK_INTERVAL, TcpStream::connect(disk.address.as_str()));
+    let results = join(agent, port).await;
+    match results {
+        (Ok(Ok(_)), Ok(Ok(_))) => HostContact::AgentAndPort,
+        (Ok(Ok(_)), _) => HostContact::AgentOnly,
+        _ => HostContact::Unreachable,
+    }
 }
 
 /// Any response will do, so this needs no credentials.
@@ -186,6 +226,20 @@ async fn request_health(agent: SocketAddr) -> std::io::Result<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_isolated_driver_blames_only_a_receiver_that_is_silent_behind_an_open_port() {
+        for (wal, has_open_port, is_stuck) in [
+            (WalContact::Silent, true, true),
+            (WalContact::Silent, false, false),
+            (WalContact::Responds, true, false),
+        ] {
+            let checks = PassedChecks { count: DISCONNECTED_CHECKS, has_open_port };
+            assert_eq!(checks.is_stuck(wal, true), is_stuck, "{wal:?}, {checks:?}");
+            assert!(checks.is_stuck(wal, false));
+            assert!(!PassedChecks { count: FROZEN_CHECKS - 1, has_open_port }.is_stuck(wal, false));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_is_waited_for_unless_one_of_its_executors_responds() {
