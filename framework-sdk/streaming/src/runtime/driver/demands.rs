@@ -16,7 +16,8 @@ use crate::runtime::receiver::DiskPlacement;
 /// Returns the demands for the missing executors. A job with receivers has a `placement`.
 pub(super) fn list(now_ms: u64, job: &Job, fleet: &Fleet, placement: Option<&DiskPlacement>) -> Vec<Demand> {
     let missing = fleet.missing(now_ms);
-    if missing == 0 {
+    // A spare executor may turn out to be needless, so it evicts no task.
+    if missing == 0 || fleet.wants_spare() {
         return Vec::new();
     }
 

@@ -8,6 +8,9 @@
 //!
 //! The driver itself may be the one that is cut off. So it kills a running executor on another host only with evidence
 //! against that executor, and otherwise leaves the decision to the masters' judge.
+//!
+//! Only a second executor can show whether a job's only one is stuck or has much to compute. So a late batch gets a
+//! *spare* on another agent, and both stay until neither runs a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +69,15 @@ pub(super) struct ReceiverTasks {
     pub(super) impaired: BTreeSet<String>,
 }
 
+/// What the executors that respond are doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SlotActivity {
+    Idle,
+    Running,
+    /// The batch has waited for its next slot far longer than usual.
+    Late,
+}
+
 /// The executors of one job, as this driver generation knows them.
 #[derive(Debug)]
 pub(crate) struct Fleet {
@@ -97,6 +109,10 @@ pub(crate) struct Fleet {
     lost_agents: BTreeSet<String>,
     /// Until when the driver counts as cut off. After a repair, its executors do not all reconnect at once.
     cut_off_until_ms: u64,
+    /// The executor for which a spare is wanted.
+    late_task: Option<String>,
+    /// The executors whose last attempt has failed. They are the first to be surplus.
+    failing: BTreeSet<String>,
 }
 
 impl Fleet {
@@ -120,6 +136,8 @@ impl Fleet {
             receivers: ReceiverTasks::default(),
             lost_agents: BTreeSet::new(),
             cut_off_until_ms: 0,
+            late_task: None,
+            failing: BTreeSet::new(),
         }
     }
 
@@ -214,6 +232,36 @@ impl Fleet {
         for (task, executor) in self.tasks.iter_mut().filter(|(task, _)| self.connected.contains(*task)) {
             executor.is_silent = silent.contains(task);
         }
+    }
+
+    /// Decides whether a job without receivers needs a spare executor.
+    pub(super) fn on_activity(&mut self, now_ms: u64, activity: SlotActivity, failing: BTreeSet<String>) {
+        self.failing = failing;
+
+        // A spare that misses the shared directories would stop a new job.
+        let may_have_spare = self.configured == 1 && self.own_agent.is_some() && self.sharing_confirmed;
+        if may_have_spare && self.desired > 0 {
+            self.late_task = self.find_late_task(now_ms, activity);
+            self.desired = self.configured + u32::from(self.wants_spare());
+        }
+    }
+
+    fn find_late_task(&self, now_ms: u64, activity: SlotActivity) -> Option<String> {
+        let Some(late_task) = &self.late_task else {
+            return if activity == SlotActivity::Late { self.working().next().cloned() } else { None };
+        };
+
+        let is_undecided = match activity {
+            SlotActivity::Late => true,
+            SlotActivity::Running => self.missing(now_ms) == 0,
+            // A spare that is still starting would become surplus in the middle of a slot.
+            SlotActivity::Idle => self.missing(now_ms) == 0 && self.working().count() == 1,
+        };
+        (is_undecided && self.working().any(|task| task == late_task)).then(|| late_task.clone())
+    }
+
+    pub(super) fn wants_spare(&self) -> bool {
+        self.late_task.is_some()
     }
 
     fn is_suspect(&self, now_ms: u64, task: &str, executor: &ExecutorTask) -> bool {
@@ -321,6 +369,11 @@ impl Fleet {
 
     /// Returns whether an executor may be launched on `agent`.
     pub(super) fn may_launch_on(&self, now_ms: u64, agent: &str) -> bool {
+        let late = self.late_task.as_ref().and_then(|task| self.tasks.get(task));
+        if late.is_some_and(|executor| executor.agent.as_deref() == Some(agent)) {
+            return false;
+        }
+
         let mut on_agent = self.tasks.iter().filter(|(_, executor)| executor.agent.as_deref() == Some(agent));
         // A killed task that is still listed has not been reported by its agent.
         if on_agent.any(|(task, executor)| executor.killed || self.is_suspect(now_ms, task, executor)) {
@@ -394,7 +447,9 @@ impl Fleet {
         }
 
         let excess = self.working().count().saturating_sub(self.desired as usize);
-        let excess_tasks: BTreeSet<String> = self.working().rev().take(excess).cloned().collect();
+        let mut candidates: Vec<&String> = self.working().rev().collect();
+        candidates.sort_by_key(|task| !self.failing.contains(*task));
+        let excess_tasks: BTreeSet<String> = candidates.into_iter().take(excess).cloned().collect();
         let spared = self.list_spared(now_ms);
 
         let mut targets = Vec::new();

@@ -529,6 +529,9 @@ impl FrameworkScheduler {
         let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
         self.fleet.on_connected(now_ms, self.connected.executors());
         self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
+        if !self.has_receivers() {
+            self.fleet.on_activity(now_ms, self.connected.find_activity(), self.connected.list_failing());
+        }
 
         let has_shared_dirs = !shared_dirs::list_shared(&self.job).is_empty();
         self.connected.peers.send_replace(self.fleet.list_peers(now_ms, has_shared_dirs));

@@ -238,6 +238,59 @@ fn receivers_that_are_spared_or_impaired_are_replaced_but_never_killed() {
     assert_eq!(fleet.missing(100 * ISOLATED_TIMEOUT_MS), 3);
 }
 
+const ORIGINAL: &str = "job-x1-1";
+const SPARE: &str = "job-x1-2";
+
+/// Returns a fleet whose only executor, on `a2`, is late with a batch.
+fn delay_only_executor() -> Fleet {
+    let mut fleet = Fleet::new("job", 1, 1).with_own_agent(Some("a1".into()));
+    fleet.launch(0, Some("a2".into()));
+    connect(&mut fleet, 0, &[ORIGINAL]);
+    fleet.on_activity(0, SlotActivity::Late, BTreeSet::new());
+    fleet
+}
+
+#[test]
+fn a_spare_is_wanted_on_another_agent_only_while_the_executor_is_late() {
+    let mut fleet = delay_only_executor();
+    assert_eq!(fleet.missing(0), 1);
+    assert!(!fleet.has_shortage(0));
+    assert!(fleet.may_launch_on(0, "a1") && !fleet.may_launch_on(0, "a2"));
+
+    fleet.on_activity(1, SlotActivity::Running, BTreeSet::new());
+    assert!(fleet.is_settled());
+}
+
+#[test]
+fn a_spare_replaces_an_executor_that_fails_but_not_one_that_computes() {
+    for (failing, dismissed) in [(BTreeSet::new(), SPARE), (BTreeSet::from([ORIGINAL.to_owned()]), ORIGINAL)]
+    {
+        let mut fleet = delay_only_executor();
+        fleet.launch(0, Some("a3".into()));
+        connect(&mut fleet, 1, &[ORIGINAL, SPARE]);
+        for activity in [SlotActivity::Late, SlotActivity::Running] {
+            fleet.on_activity(3_600_000, activity, failing.clone());
+            assert!(fleet.take_surplus(3_600_000).is_empty());
+        }
+
+        fleet.on_activity(3_600_001, SlotActivity::Idle, failing);
+        assert_eq!(names(fleet.take_surplus(3_600_001)), [dismissed]);
+        assert_eq!(fleet.missing(3_600_001), 0);
+    }
+}
+
+#[test]
+fn a_spare_stays_beside_an_executor_that_is_stuck() {
+    let mut fleet = delay_only_executor();
+    fleet.launch(0, Some("a3".into()));
+    connect(&mut fleet, 1, &[ORIGINAL, SPARE]);
+    fleet.on_silent(&BTreeSet::from([ORIGINAL.to_owned()]), Some(1_000));
+    fleet.on_activity(2, SlotActivity::Running, BTreeSet::new());
+
+    assert_eq!(fleet.missing(2), 0);
+    assert!(fleet.take_surplus(2).is_empty());
+}
+
 #[test]
 fn a_retired_fleet_launches_nothing() {
     let mut fleet = Fleet::new("job", 1, 2);

@@ -104,6 +104,10 @@ async fn receive(
         };
         missed_pings.clear();
         if let Some(attempt) = message.find_attempt() {
+            connected.set_failed(
+                id,
+                matches!(message, FromExecutor::Failed { .. } | FromExecutor::Stalled { .. }),
+            );
             connected.end_attempt(id, attempt);
         }
 

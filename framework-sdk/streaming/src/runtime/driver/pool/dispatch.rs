@@ -134,6 +134,12 @@ impl SlotScheduler {
         self.first_straggler_ms = Some(last_straggler_ms.max(FIRST_STRAGGLER_MIN_MS.saturating_add(records)));
     }
 
+    /// Returns the time within which the next slot should finish. Slots that always exceed the timeout are not late.
+    pub(super) fn find_slot_limit_ms(&self, last_straggler_ms: u64) -> u64 {
+        let by_size_ms = self.first_straggler_ms.unwrap_or(u64::MAX).min(self.slot_timeout_ms);
+        by_size_ms.max(self.straggler_ms().unwrap_or(last_straggler_ms))
+    }
+
     /// Returns the time that makes a slot a straggler, once one has finished.
     pub(super) fn straggler_ms(&self) -> Option<u64> {
         find_straggler_ms(&self.durations_ms)
@@ -464,6 +470,18 @@ mod tests {
 
     fn starts(list: &[(u64, u32, &str)]) -> Vec<(u64, u32, String)> {
         list.iter().map(|(id, slot, attempt)| (*id, *slot, (*attempt).to_owned())).collect()
+    }
+
+    #[test]
+    fn the_limit_of_a_slot_follows_the_pace_of_earlier_ones() {
+        let mut fixture = Fixture::new(2);
+        fixture.scheduler.expect_pace(0);
+        assert_eq!(fixture.scheduler.find_slot_limit_ms(0), FIRST_STRAGGLER_MIN_MS);
+        assert_eq!(fixture.scheduler.find_slot_limit_ms(80_000), 80_000);
+
+        fixture.assign(0, &[(A, 1)]);
+        fixture.scheduler.on_done(60_000, done(0, "t1"));
+        assert_eq!(fixture.scheduler.find_slot_limit_ms(0), 60_000 * STRAGGLER_FACTOR);
     }
 
     #[test]

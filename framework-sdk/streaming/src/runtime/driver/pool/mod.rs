@@ -13,6 +13,7 @@ mod listener;
 mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tepui_std_ext::sync::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::fleet::SlotActivity;
 use super::observer::Peer;
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::wire::ToExecutor;
@@ -64,6 +66,7 @@ pub(crate) struct ConnectedExecutors {
     members: Arc<Mutex<BTreeMap<ConnectionId, Member>>>,
     changes: watch::Sender<u64>,
     health: watch::Sender<PoolHealth>,
+    is_batch_late: Arc<AtomicBool>,
     /// Why no slot may start yet.
     pub(super) hold: watch::Sender<Option<String>>,
     /// The leader's suspicion timeout, which the lease publishes and which applies to executors too.
@@ -79,6 +82,8 @@ struct Member {
     outbox: mpsc::Sender<ToExecutor>,
     /// It has not responded to pings for the suspicion timeout.
     is_silent: bool,
+    /// Its last attempt has failed or stalled.
+    has_failed: bool,
     store_delay: Option<StoreDelay>,
     /// The attempts that await its response. Those of finished batches have the time at which it counts as stuck.
     attempts: BTreeMap<String, Option<Instant>>,
@@ -97,6 +102,7 @@ impl Default for ConnectedExecutors {
             members: Arc::default(),
             changes: watch::Sender::new(0),
             health,
+            is_batch_late: Arc::default(),
             hold: watch::Sender::new(None),
             suspicion_timeout: watch::Sender::new(None),
             peers: watch::Sender::default(),
@@ -124,6 +130,27 @@ impl ConnectedExecutors {
             executors.remove(&member.executor);
         }
         executors
+    }
+
+    pub(super) fn find_activity(&self) -> SlotActivity {
+        if self.is_batch_late.load(Ordering::Relaxed) {
+            return SlotActivity::Late;
+        }
+
+        let is_busy = |member: &Member| !member.attempts.is_empty() && !member.is_unresponsive();
+        if lock(&self.members).values().any(is_busy) { SlotActivity::Running } else { SlotActivity::Idle }
+    }
+
+    /// Returns the task IDs of the executors whose last attempt has failed or stalled.
+    pub(super) fn list_failing(&self) -> BTreeSet<String> {
+        let members = lock(&self.members);
+        members.values().filter(|member| member.has_failed).map(|member| member.executor.clone()).collect()
+    }
+
+    fn set_failed(&self, connection: ConnectionId, has_failed: bool) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.has_failed = has_failed;
+        }
     }
 
     fn begin_attempt(&self, connection: ConnectionId, attempt: &str) {
@@ -207,6 +234,7 @@ impl ConnectedExecutors {
                 executor: executor.to_owned(),
                 outbox,
                 is_silent: false,
+                has_failed: false,
                 store_delay: None,
                 attempts: BTreeMap::new(),
             },
@@ -240,7 +268,9 @@ mod tests {
 
         connected.end_batch(Duration::from_secs(3));
         assert!(connected.is_behind(connection) && connected.silent_executors().is_empty());
+        assert_eq!(connected.find_activity(), SlotActivity::Running);
         tokio::time::advance(STUCK_TIMEOUT).await;
+        assert_eq!(connected.find_activity(), SlotActivity::Idle);
         assert_eq!(Vec::from_iter(connected.silent_executors()), ["x1"]);
 
         connected.end_attempt(connection, "t1");

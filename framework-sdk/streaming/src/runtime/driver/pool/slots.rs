@@ -1,6 +1,7 @@
 //! The engine's `SlotExecutor` implementation for a cluster: runs a batch's slots on the connected executors.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,8 @@ use crate::storage::stall::{StallReason, StallTracker};
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between warnings about unfinished slots.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// A batch is not late until it has waited this long for its next slot.
+const MIN_LATE_DELAY: Duration = Duration::from_secs(5);
 const NO_EXECUTORS: &str = "none is connected; check that an agent has room for `executors.cpus` and \
     `executors.mem` and shares the job's directories, and see the stderr of running executors";
 
@@ -124,6 +127,19 @@ impl<P: Probe> PoolSlots<P> {
                 self.remove_executor(connection, scheduler);
             }
         }
+    }
+
+    /// Reports whether the batch is late, given when it last advanced. Only the wait for a connected executor counts.
+    fn report_lateness(&self, scheduler: &SlotScheduler, advanced_at: &mut Instant) {
+        let is_held = self.connected.hold.borrow().is_some();
+        if is_held || self.executors.is_empty() || self.connected.store_delay().is_some() {
+            *advanced_at = Instant::now();
+        }
+
+        let waited = advanced_at.elapsed();
+        let is_late = waited >= MIN_LATE_DELAY
+            && waited >= Duration::from_millis(scheduler.find_slot_limit_ms(self.last_straggler_ms));
+        self.connected.is_batch_late.store(is_late, Ordering::Relaxed);
     }
 
     /// Removes an executor and reassigns its slots. Idempotent.
@@ -259,6 +275,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
+        let mut advanced_at = start;
         let mut holds = self.connected.hold.subscribe();
         let mut exchange = KeyExchange { engine: &work.early_results, pending: JoinSet::new() };
         self.discard_held(&mut scheduler);
@@ -274,7 +291,9 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
             while let Some(result) = scheduler.result(reported) {
                 work.early_results.report(result);
                 reported += 1;
+                advanced_at = Instant::now();
             }
+            self.report_lateness(&scheduler, &mut advanced_at);
             stalls.set(StallReason::Registry, scheduler.find_stall());
             if let Some(results) = scheduler.take_results() {
                 self.connected.end_batch(start.elapsed());
