@@ -64,9 +64,7 @@ pub(super) async fn try_advice(cluster: &HostCluster) -> anyhow::Result<()> {
 pub async fn follow_advice(cluster: &HostCluster) -> anyhow::Result<()> {
     let mut followed = BTreeSet::new();
     let check = async || {
-        let mut problems = run_new_commands(cluster, &mut followed)?;
-        // A series of faults does cause them, and no repair undoes that.
-        problems.retain(|problem| problem.kind != "frequent_elections");
+        let problems = run_new_commands(cluster, &mut followed)?;
         anyhow::ensure!(problems.is_empty(), "{problems:?}");
         Ok(())
     };

@@ -155,7 +155,14 @@ pub enum ElectionKind {
     Transfer,
     /// The leader's process had exited.
     Crash,
-    /// The leader's heartbeats were missing.
+    /// The leader's heartbeats were missing, and no fault explains that.
     #[default]
     Timeout,
+    /// They were missing when a member failed or returned. Longer timers would not have helped.
+    Outage,
+}
+
+impl Election {
+    /// Until this age, an [`ElectionKind::Timeout`] may turn out to be an [`ElectionKind::Outage`].
+    pub const DIAGNOSIS_TIME: Duration = Duration::from_secs(6);
 }

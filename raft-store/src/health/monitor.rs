@@ -137,6 +137,13 @@ impl HealthMonitor {
         };
         self.gate.members().update(if was_paused { SAMPLE_INTERVAL } else { gap }, local);
         self.gate.review_leadership();
+
+        let mut faulty = self.gate.members().list_faulty();
+        // The peers have seen such a pause as a fault.
+        if gap >= FAULT_AFTER {
+            faulty.insert(self.me);
+        }
+        self.gate.elections().record_faulty(now, faulty);
     }
 
     fn sample_raft(&self) -> LocalSample {

@@ -174,6 +174,11 @@ impl HealthTable {
         faults.filter(|(_, fault)| fault.is_severe() && *fault != Fault::ClientsCutOff).collect()
     }
 
+    /// Returns the members that are shown with a severe fault.
+    pub(crate) fn list_faulty(&self) -> BTreeSet<NodeId> {
+        self.shown.iter().filter(|(_, shown)| shown.fault.is_severe()).map(|(id, _)| *id).collect()
+    }
+
     /// Returns the term of the leader that this standby should replace, because that leader does not give way itself.
     pub(crate) fn find_takeover(&self) -> Option<u64> {
         let leader = self.local.leader?;

@@ -184,6 +184,19 @@ fn an_impaired_replica_does_not_win_the_next_election() {
 }
 
 #[test]
+fn the_election_after_a_long_pause_of_the_leader_is_not_blamed_on_the_timers() {
+    run(|cluster| {
+        cluster.world.start_fault(Injected::Pause(cluster.leader), FOREVER_MS);
+        run_for(&mut cluster.world, 5_000).unwrap();
+
+        for id in &cluster.standbys {
+            let latest = cluster.health(*id).elections.pop().unwrap();
+            assert_eq!(latest.kind, ElectionKind::Outage);
+        }
+    });
+}
+
+#[test]
 fn a_standby_replaces_a_leader_that_does_not_give_way() {
     run(|cluster| {
         cluster.world.network.earlier_release = Some(cluster.leader);

@@ -123,6 +123,9 @@ fn elections_are_frequent_only_while_timeouts_recur() {
         (ElectionKind::Timeout, [400, 300, 200, 100], "frequent_elections"),
         (ElectionKind::Timeout, [70, 60, 50, 40], ""),
         (ElectionKind::Timeout, [700, 30, 20, 10], ""),
+        (ElectionKind::Timeout, [401, 301, 201, 101], ""),
+        (ElectionKind::Timeout, [40, 30, 20, 2], ""),
+        (ElectionKind::Outage, [40, 30, 20, 10], ""),
         (ElectionKind::Transfer, [40, 30, 20, 10], ""),
     ] {
         let mut health = Health::default();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tepui_proto::observation::Cause as FaultCause;
-use tepui_raft_store::{ElectionKind, Health, Status, Timing};
+use tepui_raft_store::{Election, ElectionKind, Health, Status, Timing};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_std_ext::duration::DurationStyle;
@@ -12,12 +12,12 @@ use crate::monitor::fault::{self, DOCTOR_COMMAND, HostFault};
 use crate::monitor::object::Subject;
 use crate::monitor::problem::{self, Cause, Problem};
 
-/// Elections are frequent if this many within the window were due to missing heartbeats.
+/// Elections are frequent if this many within the window were due to missing heartbeats that no fault explains.
 const FREQUENT_ELECTIONS: usize = 4;
 const ELECTION_WINDOW: Duration = Duration::from_mins(10);
 /// They are over once none has followed for as long as they took, within these bounds.
 const MIN_QUIET_TIME: Duration = Duration::from_secs(30);
-const MAX_QUIET_TIME: Duration = Duration::from_mins(2);
+const MAX_QUIET_TIME: Duration = Duration::from_secs(100);
 
 /// Reports the hosts whose clocks are ahead by these numbers of milliseconds.
 pub(in crate::monitor) fn check_clocks(
@@ -71,18 +71,21 @@ pub(in crate::monitor) fn check_timers(status: &Status, health: &Health) -> Vec<
 
 fn check_elections(health: &Health) -> Option<Problem> {
     let timeouts = health.elections.iter().rev().filter(|election| election.kind == ElectionKind::Timeout);
-    let ages: Vec<_> = timeouts.map(|election| election.age).filter(|age| *age < ELECTION_WINDOW).collect();
+    let counted = Election::DIAGNOSIS_TIME..ELECTION_WINDOW;
+    let ages: Vec<_> = timeouts.map(|election| election.age).filter(|age| counted.contains(age)).collect();
 
     let span = ages.get(FREQUENT_ELECTIONS - 1)?.saturating_sub(ages[0]);
-    if ages[0] > span.clamp(MIN_QUIET_TIME, MAX_QUIET_TIME) {
+    let quiet_time = span.clamp(MIN_QUIET_TIME, MAX_QUIET_TIME);
+    if ages[0] > quiet_time {
         return None;
     }
 
     let why = format!(
-        "{} elections in {} followed heartbeats that were more than {} ms apart",
+        "{} elections in {} followed heartbeats that were more than {} ms apart. This ends after {} s without one",
         ages.len(),
         DurationStyle::Approximate.format_ms(ages.last()?.as_millis() as u64),
-        health.timing.election_min_ms
+        health.timing.election_min_ms,
+        quiet_time.as_secs()
     );
     let remedy = format!("check the masters' links, disks and CPU load, or {}", advise_timers(health));
     let cause = Cause::reported(&why, &remedy, DOCTOR_COMMAND);
