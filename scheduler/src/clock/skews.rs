@@ -32,6 +32,11 @@ impl ClockSkews {
         self.list_wrong(&self.agents)
     }
 
+    /// Returns whether a master's `/health` has recently shown its clock.
+    pub(crate) fn has_reading(&self, node_id: u64) -> bool {
+        lock(&self.masters).contains_key(&node_id)
+    }
+
     pub(crate) fn record_agent(&self, agent: AgentId, skew_ms: i64) {
         lock(&self.agents).insert(agent, skew_ms);
     }

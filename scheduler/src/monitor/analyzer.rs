@@ -20,7 +20,7 @@ use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{backups, events, master_setup, masters, members};
+use super::{api_ports, backups, events, master_setup, masters, members};
 use crate::http::App;
 use crate::runtime::read_view::ReadView;
 
@@ -47,6 +47,7 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
             }
         }
         () = masters::watch_leader(&app) => {}
+        () = Box::pin(api_ports::watch_ports(&app)) => {}
         () = master_setup::poll_reports(&app) => {}
         () = backups::watch_location(&app, &work_dir) => {}
         () = jobs::poll_drivers(&app) => {}
@@ -149,7 +150,8 @@ impl Analyzer {
         let clocks = &app.stats.clocks;
 
         // Of two problems with the same kind and key, the first counts.
-        let mut found = members::check(&rows, now_ms);
+        let mut found = lock(&monitor.api_ports).find_problems(&status);
+        found.extend(members::check(&rows, now_ms));
         found.extend(members::check_other_disks(&rows, &disk_problems));
         found.extend(disk_problems);
         found.extend(timing::check_timers(&status, &health));

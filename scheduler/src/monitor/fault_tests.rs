@@ -17,7 +17,7 @@ use super::tests::{inputs, with_agents};
 use super::{is_stalled, members, streams};
 
 /// Returns the kind, the host and the cause of each problem.
-fn summarize(problems: &[Problem]) -> String {
+pub(super) fn summarize(problems: &[Problem]) -> String {
     let lines = problems.iter().map(|problem| match &problem.fault {
         Some(fault) => format!("{} {} {}", problem.kind.name, fault.host, fault.cause_name()),
         None => problem.kind.name.to_owned(),
@@ -25,7 +25,7 @@ fn summarize(problems: &[Problem]) -> String {
     lines.collect::<Vec<_>>().join(", ")
 }
 
-fn three_masters() -> Status {
+pub(super) fn three_masters() -> Status {
     let peer = |id| Peer { peer_addr: String::new(), api_addr: format!("m{id}:1") };
     Status { node_id: 1, members: (1..=3).map(|id| (id, (peer(id), true))).collect(), ..Status::default() }
 }

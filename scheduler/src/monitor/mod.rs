@@ -9,6 +9,7 @@
 //! no decision depends on it.
 
 mod analyzer;
+mod api_ports;
 mod backups;
 mod detect;
 mod events;
@@ -58,6 +59,7 @@ pub(crate) struct Monitor {
     limits: ArcSwap<limits::LimitReport>,
     certificates: Mutex<limits::CertificateValidities>,
     setups: Mutex<master_setup::SetupReports>,
+    api_ports: Mutex<api_ports::ApiPorts>,
     has_local_backups: AtomicBool,
     contact: Mutex<masters::LeaderContact>,
 }
