@@ -18,6 +18,7 @@ use super::detect::tasks::TaskWatcher;
 use super::detect::{self, Inputs, timing};
 use super::history::{self, Event, History};
 use super::jobs::{self, JobLists};
+use super::known_stalls::{self, KnownStalls};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
 use super::{api_ports, backups, events, master_setup, masters, members};
@@ -48,6 +49,7 @@ pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
         }
         () = masters::watch_leader(&app) => {}
         () = Box::pin(api_ports::watch_ports(&app)) => {}
+        () = known_stalls::poll_leader(&app) => {}
         () = master_setup::poll_reports(&app) => {}
         () = backups::watch_location(&app, &work_dir) => {}
         () = jobs::poll_drivers(&app) => {}
@@ -207,8 +209,13 @@ impl Analyzer {
 
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         let led_epoch = view.local.is_some().then_some(registry.epoch);
-        let is_complete = jobs::is_complete(registry, &jobs) && !self.tracker.has_imminent();
+        let is_complete = jobs::is_complete(registry, &jobs)
+            && !self.tracker.has_imminent()
+            && !KnownStalls::load(app).has_unlisted(registry, view.local.as_deref());
         lock(&monitor.freshness).record(led_epoch, is_complete, Instant::now(), self.pause);
+        if lock(&monitor.freshness).is_settled_leader() {
+            KnownStalls::find(registry, view.local.as_deref()).publish(app);
+        }
 
         self.view = view;
         self.status = status;

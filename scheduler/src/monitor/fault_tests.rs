@@ -8,10 +8,11 @@ use tepui_proto::stream_status::REGISTER_KEY;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_raft_store::{Election, ElectionKind, Fault, Health, Peer, Status, Timing};
 use tepui_scheduler_core::judge::{Action, Finding, Verdict};
-use tepui_scheduler_core::registry::{DriverRecord, RegisterKey};
+use tepui_scheduler_core::registry::{DriverRecord, RegisterKey, RegisterRecord};
 use tepui_scheduler_core::{LocalView, Registry};
 
 use super::detect::{self, Inputs, timing};
+use super::known_stalls::KnownStalls;
 use super::problem::{KINDS, Problem, Severity};
 use super::tests::{inputs, with_agents};
 use super::{is_stalled, members, streams};
@@ -170,6 +171,23 @@ fn each_verdict_names_its_host_and_all_views_agree_on_a_stall() {
         let views = [row["state"] == "stalled", is_stalled(&registry, local, "s")];
         assert_eq!(views, [expected.starts_with("stream_stalled"); 2]);
     }
+}
+
+#[test]
+fn a_new_leader_misses_a_stall_until_it_lists_it_or_the_stream_commits() {
+    let mut registry = with_stream(DriverState::DriverRunning);
+    let finding = Finding::StalledDriver { driver: "s".to_owned(), agent: "a0".into(), subject: None };
+    let stalled = with_verdict(finding, 12_000, Action::Report);
+    let fresh = LocalView::default();
+    assert!(!KnownStalls::find(&registry, Some(&fresh)).has_unlisted(&registry, Some(&fresh)));
+
+    let known = KnownStalls::find(&registry, Some(&stalled));
+    assert!(known.has_unlisted(&registry, Some(&fresh)));
+    assert!(!known.has_unlisted(&registry, Some(&stalled)));
+
+    let committed = Arc::new(RegisterRecord { version: 1, ..Default::default() });
+    registry.registers.insert(RegisterKey { scope: "s".into(), key: REGISTER_KEY.into() }, committed);
+    assert!(!known.has_unlisted(&registry, Some(&fresh)));
 }
 
 #[test]

@@ -52,6 +52,10 @@ impl Freshness {
         self.stale_at = Some(now + pause + MAX_ANALYSIS_DELAY);
     }
 
+    pub(super) fn is_settled_leader(&self) -> bool {
+        self.leadership.is_some() && self.is_settled
+    }
+
     fn find_gap(&self, led_epoch: Option<u64>, now: Instant) -> Option<Gap> {
         if led_epoch.is_none() {
             Some(Gap::NotLeading)

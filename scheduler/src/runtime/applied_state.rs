@@ -64,6 +64,8 @@ pub(crate) struct AppliedState {
     pub(crate) certificate_report: ArcSwap<Vec<u8>>,
     /// This master's response to `monitor::SETUP_QUERY`.
     pub(crate) setup_report: ArcSwap<Vec<u8>>,
+    /// This master's response to `monitor::STALLS_QUERY`.
+    pub(crate) stall_report: ArcSwap<Vec<u8>>,
     pub(crate) copy_reporter: CopyReporter,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
@@ -106,6 +108,7 @@ impl AppliedState {
             disk_report: ArcSwap::default(),
             certificate_report: ArcSwap::default(),
             setup_report: ArcSwap::default(),
+            stall_report: ArcSwap::default(),
             copy_reporter: CopyReporter::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),

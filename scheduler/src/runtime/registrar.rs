@@ -157,6 +157,9 @@ impl StateMachine for Registrar {
         if request == crate::monitor::SETUP_QUERY {
             return Bytes::copy_from_slice(&self.applied_state.setup_report.load());
         }
+        if request == crate::monitor::STALLS_QUERY {
+            return Bytes::copy_from_slice(&self.applied_state.stall_report.load());
+        }
         if request == crate::copy_check::COPIES_QUERY {
             return self.applied_state.copy_reporter.respond();
         }
