@@ -67,11 +67,13 @@ impl ScheduleGaps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::records::{decode, encode};
+    use crate::storage::records::{RecordId, decode, encode};
 
     #[test]
     fn format_1_is_stable() {
-        let stored = [1, 2, 0, 10, 20, 30, 1, 20];
+        assert!(matches!(RecordId::parse("gaps.nightly"), Some(("nightly", RecordId::Gaps))));
+
+        let stored = *include_bytes!("../../../../../tests/fixtures/schedule-gaps-1/gaps.nightly");
         let gaps: ScheduleGaps = decode(&stored).unwrap();
         assert_eq!((gaps.cursor_ms(), gaps.end_ms()), (Some(20), Some(30)));
         assert_eq!(encode(&gaps).to_vec(), stored);

@@ -261,6 +261,13 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_roster_keeps_its_avoided_servers() {
+        let stored = include_bytes!("../../../../../tests/fixtures/wal-revision-1/roster.json");
+        let roster = Roster::decode(stored).unwrap().unwrap();
+        assert_eq!(roster.avoided, BTreeSet::from([roster.disks[1].address.clone()]));
+    }
+
+    #[test]
     fn wiped_hosts_leave_no_records_and_the_roster_is_bounded() {
         let mut roster = Roster::default();
         for number in 0..300 {

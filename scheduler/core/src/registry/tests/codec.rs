@@ -7,8 +7,8 @@ use tepui_proto::tepui::operator::RolePolicy;
 
 use super::*;
 use crate::registry::{
-    Bootstrap, ClaimRoutes, CodecError, ConsistencyCheck, RaiseLevel, RouteClaim, RouteKind, StateHash,
-    decode_envelope, encode_envelope,
+    Bootstrap, ClaimRoutes, CodecError, ConsistencyCheck, DriverRecord, RaiseLevel, RouteClaim, RouteKind,
+    StateHash, decode_envelope, encode_envelope,
 };
 use crate::testing::driver_spec;
 
@@ -277,4 +277,18 @@ proptest! {
         snapshot.extend_from_slice(&bytes);
         prop_assert!(read(&snapshot).is_err());
     }
+}
+
+#[test]
+fn stored_dismissals_are_read() {
+    let entry = include_bytes!("../../../../../tests/fixtures/dismissals-1/log-entry");
+    let record = include_bytes!("../../../../../tests/fixtures/dismissals-1/driver-record");
+    let expected =
+        DismissFailures { name: "d".to_owned(), failures: vec!["job_failed/nightly/3".to_owned()] };
+
+    let driver: DriverRecord = prost::Message::decode(record.as_slice()).unwrap();
+    assert_eq!(driver.dismissed_failures, expected.failures);
+
+    let envelope = decode_envelope(Bytes::from_static(entry)).unwrap();
+    assert_eq!(envelope.operation, Some(Operation::DismissFailures(expected)));
 }
