@@ -9,6 +9,7 @@
 //! have their own connections.
 
 mod client;
+mod ports;
 mod probes;
 mod reports;
 

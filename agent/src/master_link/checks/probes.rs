@@ -65,7 +65,8 @@ impl LinkChecks {
 
             let attempt = self.stats.disk.waits.begin(Subject::Leader);
             let retry_delay = sleep(ACTIVE_INTERVAL);
-            if let Some(cause) = find_cause(address, self.post(client, address, &check).await) {
+            let probe = async { find_cause(address, self.post(client, address, &check).await) };
+            if let Some(cause) = self.diagnose(address, probe).await {
                 attempt.fail(cause);
                 failures = failures.saturating_add(1);
                 pause = Duration::ZERO;
@@ -123,11 +124,13 @@ impl LinkChecks {
             client.get(format!("http://{address}/health")).header(PADDING_HEADER, "x".repeat(PADDING_BYTES));
 
         let attempt = self.stats.disk.waits.begin(Subject::Agent(peer.agent_id().to_owned()));
-        let failure = match request.send().await {
-            Ok(response) => probe_task_port(address, response).await,
-            Err(error) => find_cause(peer.address(), Err(error)),
+        let probe = async {
+            match request.send().await {
+                Ok(response) => probe_task_port(address, response).await,
+                Err(error) => find_cause(peer.address(), Err(error)),
+            }
         };
-        let Some(cause) = failure else {
+        let Some(cause) = self.diagnose(peer.address(), probe).await else {
             attempt.succeed();
             return None;
         };
