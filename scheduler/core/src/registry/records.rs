@@ -362,6 +362,9 @@ pub struct DriverRecord {
     /// IDs of the dismissed failures of the driver and its jobs, newest last. Bounded.
     #[prost(string, repeated, tag = "30")]
     pub dismissed_failures: Vec<String>,
+    /// Attempts below this generation belong to earlier submissions. Set only if their times do not show that.
+    #[prost(uint64, optional, tag = "31")]
+    pub first_generation: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -378,6 +381,14 @@ impl DriverRecord {
 
     pub fn name(&self) -> &str {
         self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
+    }
+
+    /// Lists the attempts of this submission. A driver that was submitted again also has those of its earlier life.
+    pub fn own_attempts(&self) -> impl DoubleEndedIterator<Item = &operator::Attempt> {
+        self.attempts.iter().filter(move |attempt| match self.first_generation {
+            Some(first) => attempt.generation() >= first,
+            None => attempt.started_at_ms() >= self.submitted_wall_ms,
+        })
     }
 
     /// Returns whether the driver is FINISHED, FAILED or KILLED.

@@ -50,9 +50,7 @@ pub(super) fn demand(driver: &DriverRecord, excluded_agents: BTreeSet<AgentId>) 
 }
 
 fn launch_kind(driver: &DriverRecord) -> DriverLaunchKind {
-    // The attempts of a driver that was submitted again include those of its earlier life.
-    let last = driver.attempts.last().filter(|attempt| attempt.started_at_ms() >= driver.submitted_wall_ms);
-    let Some(last) = last else { return DriverLaunchKind::First };
+    let Some(last) = driver.own_attempts().next_back() else { return DriverLaunchKind::First };
 
     // A kill with an outcome was not requested by a user, but by a drain, for example.
     let has_exited = match last.state() {

@@ -196,8 +196,7 @@ fn count_interruptions(driver: &DriverRecord) -> Option<usize> {
         state => is_interruption(driver, state, &TaskOutcome::of_attempt(attempt)),
     };
 
-    // The attempts of a driver that was submitted again include those of its earlier life.
-    let own = driver.attempts.iter().filter(|attempt| attempt.started_at_ms() >= driver.submitted_wall_ms);
+    let own = driver.own_attempts();
     transient_exit::is_declared(&driver.spec.as_ref()?.labels).then(|| own.filter(was_interrupted).count())
 }
 

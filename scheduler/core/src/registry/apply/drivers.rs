@@ -10,7 +10,7 @@ use tepui_proto::v1;
 
 use super::ApplyContext;
 use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
-use crate::registry::levels::{EVICTION_ORDER_LEVEL, SHARING_LEVEL};
+use crate::registry::levels::{DURABILITY_LEVEL, EVICTION_ORDER_LEVEL, SHARING_LEVEL};
 use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::policies::top_level_role_of;
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
@@ -70,6 +70,8 @@ impl ApplyContext<'_> {
         } else {
             old.framework_id
         };
+        let has_future_run = old.attempts.iter().any(|attempt| attempt.started_at_ms() > self.tables.wall_ms);
+        let needs_boundary = has_future_run && self.tables.feature_level >= DURABILITY_LEVEL;
         self.put_driver(DriverRecord {
             spec: Some(spec.clone()),
             state: DriverState::DriverQueued as i32,
@@ -83,6 +85,7 @@ impl ApplyContext<'_> {
             // A driver that was killed while unreachable may still be running.
             exclusive_until_ms: old.exclusive_until_ms,
             submitted_wall_ms: self.tables.wall_ms,
+            first_generation: needs_boundary.then_some(old.generation.saturating_add(1)),
             ..Default::default()
         });
         Ok(Outcome::Submitted { generation: old.generation, created: true })
@@ -181,6 +184,12 @@ impl ApplyContext<'_> {
             abandoned.state = Some(v1::TaskState::TaskUnreachable as i32);
             abandoned.message = Some(driver.message.clone()).filter(|text| !text.is_empty());
             abandoned.ended_at_ms = Some(self.tables.wall_ms);
+        }
+
+        // After the clock has gone back, this run would seem to precede its submission.
+        if self.tables.wall_ms < driver.submitted_wall_ms && self.tables.feature_level >= DURABILITY_LEVEL {
+            let first = driver.own_attempts().next().map_or(launch.generation, Attempt::generation);
+            driver.first_generation = Some(first);
         }
 
         driver.set_state(DriverState::DriverStaging);

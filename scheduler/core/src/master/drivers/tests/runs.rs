@@ -449,3 +449,22 @@ fn the_supervisor_does_not_wait_for_the_terminal_update_of_a_lost_agent() {
     fixture.harness.advance(1_000);
     assert_eq!(fixture.driver().attempts[0].state(), TaskState::TaskFailed);
 }
+
+#[test]
+fn a_clock_that_goes_back_assigns_no_run_to_another_submission() {
+    const HOUR_MS: u64 = 3_600_000;
+    let count_own = |fixture: &Fixture| fixture.harness.registry.drivers["d"].own_attempts().count();
+    let mut fixture = Fixture::new();
+    fixture.submit(spec_with(Policy::OnFailure));
+
+    fixture.harness.now.wall_ms -= HOUR_MS;
+    let mut agent = fixture.harness.agent("cpus:4;mem:1024");
+    let launched = fixture.take_launch(&mut agent);
+    assert_eq!(count_own(&fixture), 1);
+    fixture.report(&mut agent, &launched, TaskState::TaskFinished);
+
+    fixture.harness.now.wall_ms -= HOUR_MS;
+    assert!(fixture.submit(spec_with(Policy::OnFailure)).created());
+    fixture.take_launch(&mut agent);
+    assert_eq!(count_own(&fixture), 1);
+}
