@@ -19,6 +19,7 @@ use crate::tasks::kill::ShutdownState;
 use crate::tasks::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
 use crate::updates::outbox::Outbox;
+use crate::updates::stall::JournalStall;
 use crate::updates::status::ContainerNetworks;
 use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey};
 
@@ -37,6 +38,7 @@ pub struct Agent {
     pub(crate) accepted_launch_seq: u64,
     pub(crate) last_record: u64,
     pub(crate) durable_record: u64,
+    pub(crate) journal_stall: Option<JournalStall>,
     /// Actions that wait for a record to become durable, in record order.
     deferred: VecDeque<(u64, DeferredAction)>,
     pub(crate) link: Link,
@@ -176,6 +178,7 @@ impl Agent {
             accepted_launch_seq: recovered.accepted_launch_seq,
             last_record: 0,
             durable_record: 0,
+            journal_stall: None,
             deferred: VecDeque::new(),
             link: Link::default(),
             reports_accepted_calls: false,

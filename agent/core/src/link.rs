@@ -141,7 +141,10 @@ impl Agent {
     fn dispatch_event(&mut self, turn: &mut Turn<'_>, kind: event::Type, event: Event) {
         use event::Type;
         match kind {
-            Type::Ping => self.send(turn, self.call(call::Type::Pong)),
+            Type::Ping => {
+                self.send(turn, self.call(call::Type::Pong));
+                self.check_journal_stall(turn);
+            }
             Type::RunTask => self.on_run_task(turn, *event.run_task.unwrap_or_default()),
             Type::KillTask => self.on_kill_task(turn, event.kill_task.unwrap_or_default()),
             Type::Acknowledge => self.on_acknowledge(turn, event.acknowledge.unwrap_or_default()),

@@ -5,6 +5,7 @@
 
 pub(crate) mod outbox;
 pub(crate) mod reconciliation;
+pub(crate) mod stall;
 pub(crate) mod status;
 
 use std::iter;

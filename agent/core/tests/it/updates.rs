@@ -1,6 +1,8 @@
-//! Tests of the retry timing of status updates.
+//! Tests of the retry timing of status updates, and of the notices of a stalled journal.
 
 use tepui_agent_core::Input;
+use tepui_proto::drain::guard_label;
+use tepui_proto::v1::{Labels, TaskState};
 
 use crate::rig::{Rig, key};
 
@@ -34,4 +36,30 @@ fn time_in_the_masters_queue_does_not_trigger_a_retry() {
     rig.input(Input::LinkDown);
     rig.register();
     assert_eq!(rig.updates().len(), 5);
+}
+
+#[test]
+fn a_stalled_journal_withdraws_the_health_of_dead_tasks_only() {
+    let mut rig = Rig::registered();
+    for (task, seq) in [("dead", 1), ("alive", 2)] {
+        rig.run_with(task, seq, |run| {
+            run.framework.as_mut().unwrap().labels = Some(Labels { labels: vec![guard_label()] });
+        });
+        rig.input(Input::Launched { task: key(task), pid: 7 });
+    }
+    rig.acknowledge_all();
+    rig.sent.clear();
+
+    rig.slow_disk = true;
+    rig.exit("dead", 256);
+    for second in 0..=10 {
+        rig.ping();
+        assert_eq!(rig.updates(), vec![("dead".to_owned(), TaskState::TaskRunning); second / 5]);
+        rig.wait(1_000);
+    }
+    assert!(rig.statuses().iter().all(|status| status.healthy == Some(false) && status.uuid.is_none()));
+
+    rig.sent.clear();
+    rig.sync(usize::MAX);
+    assert_eq!(rig.states(), [TaskState::TaskFailed]);
 }

@@ -39,6 +39,8 @@ pub(crate) struct Task {
     pub(crate) unreachable_at_ms: Option<u64>,
     /// The masters have reported its agent as silent.
     is_silent: bool,
+    /// The first of the latest reports in a row that called it silent or unreachable.
+    unheard_since_ms: Option<u64>,
     /// It counts as lost, but was the last instance that served. It is not killed while nothing can replace it.
     pub(crate) is_last_resort: bool,
     /// When it was last reported again after being silent or unreachable.
@@ -213,6 +215,8 @@ impl Job {
         }
         // The rest of such a report may be older than what is known.
         task.is_silent = status.tepui_outcome.as_ref().is_some_and(|outcome| outcome.agent_silent());
+        let is_unheard = task.is_silent || state.is_unreachable();
+        task.unheard_since_ms = is_unheard.then(|| task.unheard_since_ms.unwrap_or(now_ms));
         if task.is_silent {
             return self.check_task(context, launch);
         }
@@ -300,11 +304,12 @@ impl Job {
             task.is_last_resort = true;
         }
 
-        // The agent enforces the timeout, but cannot report that without its disk or its network.
-        if task.confirmed
+        // The agent enforces the timeout, but cannot report that without its disk or its network. A slow start
+        // does not count, unless the agent could not report its end either.
+        if (task.confirmed || (task.is_silent && task.record.running_at_ms.is_none()))
             && let Some(limit_ms) = find_report_limit_ms(spec)
-            && let Some(running_at_ms) = task.record.running_at_ms
-            && deadlines.has_elapsed(running_at_ms.max(task.launched_at_ms), limit_ms)
+            && let Some(since_ms) = task.record.running_at_ms.or(task.unheard_since_ms)
+            && deadlines.has_elapsed(since_ms.max(task.launched_at_ms), limit_ms)
             && deadlines.has_elapsed(subscribed_at_ms, TIMEOUT_MARGIN_MS)
         {
             context.outbox.effects.push(calls::kill(reference()));
@@ -313,7 +318,8 @@ impl Job {
         }
 
         // Ask the masters about a task whose state is in doubt.
-        let is_uncertain = !task.confirmed || !task.record.delivered || task.is_unheard();
+        let may_miss_timeout = spec.task.timeout_ms.is_some() && task.record.running_at_ms.is_none();
+        let is_uncertain = !task.confirmed || !task.record.delivered || task.is_unheard() || may_miss_timeout;
         if is_uncertain && deadlines.is_due(task.reconcile_at_ms) {
             context.to_reconcile.push(reference());
             task.reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;

@@ -17,6 +17,8 @@ use crate::ids::AgentId;
 pub(crate) const ROUND_MS: u64 = 200;
 /// The interval while the judge only times the steps of drivers.
 const IDLE_ROUND_MS: u64 = 1_000;
+/// A disk that has taken no write for this long is not merely busy.
+const STALLED_DISK_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
@@ -155,6 +157,12 @@ impl Judge {
     /// Returns the hosts from which a driver was recently moved.
     pub(crate) fn avoided_hosts(&self, driver: &str) -> Option<&BTreeSet<String>> {
         self.drivers.avoided_hosts(driver)
+    }
+
+    /// Returns whether an agent reports that it cannot write, whether or not the budget allows its isolation.
+    pub(crate) fn has_stalled_disk(&self, agent: &AgentId) -> bool {
+        let wait = self.evidence.agents.get(agent).and_then(|report| report.waits.get(&Subject::OwnDisk));
+        wait.is_some_and(|wait| wait.waited_ms >= STALLED_DISK_MS)
     }
 
     /// Returns whether an agent reports a wait that a change of the leader does not end.

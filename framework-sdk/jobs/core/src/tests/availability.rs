@@ -517,3 +517,21 @@ fn a_timeout_fires_although_the_agent_reports_nothing() {
         assert_eq!(cluster.state("a"), JobState::Failed);
     }
 }
+
+#[test]
+fn a_start_counts_towards_the_timeout_only_while_it_is_silent() {
+    let mut spec = JobSpec { retries: 0, ..job("a", JobKind::Batch, 1, 1.0) };
+    spec.task.timeout_ms = Some(10_000);
+    let mut cluster = TestCluster { starts_quietly: true, loses_kills: true, ..TestCluster::new(1, 4) };
+    cluster.run(&spec);
+
+    cluster.silence("a.1.0.1", TaskState::TaskStarting);
+    cluster.report("a.1.0.1", TaskState::TaskStarting, "pulling the image");
+    cluster.advance(60_000);
+    cluster.silence("a.1.0.1", TaskState::TaskStarting);
+    cluster.advance(39_000);
+    assert_ne!(cluster.state("a"), JobState::Failed);
+
+    cluster.advance(2_000);
+    assert_eq!(cluster.state("a"), JobState::Failed);
+}

@@ -346,7 +346,10 @@ impl Master {
 
     /// Returns the outcome of a status that repeats the latest state of a task.
     pub(in super::super) fn describe_latest_state(&self, row: &TaskRow) -> TaskOutcome {
-        let is_reported = self.registry.agent_index.silent.contains(&row.agent)
+        // An agent without a disk can report no start. Its running tasks may still serve.
+        let is_start_stalled = matches!(row.state(), TaskState::TaskStaging | TaskState::TaskStarting)
+            && self.judge.has_stalled_disk(&row.agent);
+        let is_reported = (self.registry.agent_index.silent.contains(&row.agent) || is_start_stalled)
             && is_guarding(&self.registry, &row.key.framework);
         TaskOutcome { agent_silent: is_reported.then_some(true), ..TaskOutcome::new(Cause::LatestState) }
     }

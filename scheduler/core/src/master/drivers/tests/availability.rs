@@ -1,11 +1,13 @@
 //! Tests of what the masters do for a framework that guards availability: held drains and silent hosts.
 
 use tepui_proto::drain::{MAX_NOTICE_MS, NOTICE_LABEL, guard_label};
+use tepui_proto::observation::{Cause, Observation, Subject};
 use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::tepui::agent_link::event;
 
 use super::*;
-use crate::master::{Config, FleetCall};
+use crate::judge::Observer;
+use crate::master::{Config, FleetCall, Input};
 use crate::testing::{launch, task};
 
 const STEP_MS: u64 = 50;
@@ -262,4 +264,33 @@ fn only_the_host_of_a_service_gets_further_pings() {
     });
     assert_eq!(plain, 20);
     assert!((21..=31).contains(&guarded), "{guarded}");
+}
+
+#[test]
+fn only_a_task_that_has_not_started_is_silent_on_a_lone_agent_with_a_stalled_disk() {
+    for (state, waited_ms, is_silent) in [
+        (TaskState::TaskStarting, 10_000, true),
+        (TaskState::TaskStarting, 4_000, false),
+        (TaskState::TaskRunning, 10_000, false),
+    ] {
+        let mut harness = Harness::new();
+        let mut agent = harness.agent("cpus:4;mem:1024");
+        let labels = Some(v1::Labels { labels: vec![guard_label()] });
+        let peer = harness.framework_with(v1::FrameworkInfo { labels, ..framework_info("jobs") });
+        let offer = harness.offer(&peer);
+        let info = v1::TaskInfo { agent_id: Some(agent.id.to_proto()), ..task("t", "cpus:1;mem:64") };
+        harness.accept(&peer, &[&offer], vec![info]);
+        harness.take_launch(&mut agent);
+        harness.report(&mut agent, "t", state, uuid(1));
+        harness.advance(1_000);
+        harness.events(&peer);
+
+        let waits = vec![Subject::OwnDisk.to_wait(Cause::Disk, waited_ms)];
+        let observation = Observation { waits, ..Default::default() };
+        harness.input(Input::Observed { observer: Observer::Agent(agent.id.clone()), observation });
+        harness.reconcile(&peer, &[("t", None)]);
+        harness.advance(STEP_MS);
+        let status = harness.statuses(&peer).remove(0);
+        assert_eq!(TaskOutcome::of_status(&status).agent_silent(), is_silent, "{state:?}, {waited_ms} ms");
+    }
 }
