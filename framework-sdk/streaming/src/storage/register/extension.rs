@@ -105,6 +105,9 @@ pub(crate) struct RegisterExtension {
     /// A mirror has read changes without a key, and has reported that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_keyless_changes: bool,
+    /// The job has committed a batch whose changes have their log positions, which release 0.3.0 did not store.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_stamped_changes: bool,
     /// The last request to realign the sink that a driver has accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) realignment: Option<u64>,

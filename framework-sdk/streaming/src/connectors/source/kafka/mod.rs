@@ -14,6 +14,7 @@
 //!   truncation.rs  whether offsets still name the same messages
 //!   watcher.rs   waits for messages
 //! mirror.rs      copies the committed position to a consumer group (driver)
+//! overtaking.rs  unread messages that are older than a read one with their key (driver)
 //! reader.rs      reads exactly one range (executors)
 //! message.rs     a message → typed values
 //! drift.rs       messages that the declared columns do not cover
@@ -26,6 +27,7 @@ mod enumerator;
 mod message;
 mod mirror;
 mod offsets;
+mod overtaking;
 mod reader;
 mod sample;
 mod start;
@@ -36,6 +38,7 @@ mod watcher;
 pub(crate) use drift::MessageDrift;
 pub(crate) use enumerator::{KafkaEnumerator, report_gap};
 pub(crate) use message::{Message, MessageDecoder};
+pub(crate) use overtaking::find_overtaken_message;
 pub(crate) use reader::KafkaRangeReader;
 pub(crate) use sample::sample_messages;
 

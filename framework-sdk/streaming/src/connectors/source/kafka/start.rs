@@ -179,7 +179,7 @@ async fn find_time(
 
 /// Returns the first offset with a timestamp of at least `timestamp`. The admin client reports the lack of one with the
 /// error of a leader that is not ready.
-async fn search_partition(
+pub(super) async fn search_partition(
     kafka: &Kafka,
     topic: &str,
     partition: i32,

@@ -46,6 +46,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.check_source(&next_scan)?;
         let mut extension = self.accept_results(&plan, &results)?;
         self.check_changes(&results, &mut extension)?;
+        Box::pin(self.check_upgraded_mirror(&mut extension)).await;
         drift::collect(&self.setup.job.source, &results, &mut extension.drift).await?;
 
         let merge_started = Instant::now();

@@ -10,6 +10,7 @@ use crate::connectors::registry::{ChangeFindings, DOUBTFUL_NULL_REMEDY, describe
 use crate::connectors::sink::PublishRetry;
 use crate::connectors::sink::postgres::WAITING_RETRY_INTERVAL;
 use crate::connectors::source::SplitEnumerator;
+use crate::connectors::source::kafka::find_overtaken_message;
 use crate::language::job::Input;
 use crate::language::job::signature::{OPERATORS, Signature};
 use crate::runtime::batch::{SlotFailure, SlotResult};
@@ -22,6 +23,7 @@ const CHANGED: ProblemKind = ProblemKind("mirror_changed");
 const DOUBTFUL_NULL: ProblemKind = ProblemKind("change_lacks_value");
 const KEYLESS: ProblemKind = ProblemKind("mirror_without_key");
 const MISSING_COLUMN: ProblemKind = ProblemKind("mirror_missing_column");
+const OVERTAKEN_CHANGE: ProblemKind = ProblemKind("mirror_overtaken_change");
 const SKIPPED_CHANGE: ProblemKind = ProblemKind("mirror_skipped_change");
 const UNORDERED: ProblemKind = ProblemKind("mirror_unordered");
 const WAITING: ProblemKind = ProblemKind("mirror_waiting");
@@ -78,6 +80,34 @@ impl<S, X, P> Engine<S, X, P> {
 
         extension.change_fields = findings.store_fields();
         Ok(())
+    }
+
+    /// Reports an unread change that is older than one which was applied without a log position, so that the sink
+    /// cannot drop it. Such a change is already in the topic at the upgrade, so one check is enough.
+    pub(super) async fn check_upgraded_mirror(&mut self, extension: &mut RegisterExtension) {
+        let job = &self.setup.job;
+        let Input::Kafka(topic) = &job.source.input else { return };
+        if extension.has_stamped_changes || !job.stamps_changes() {
+            return;
+        }
+        extension.has_stamped_changes = true;
+
+        let position = &self.register.committed.position;
+        if position.len() < 2 || self.register.totals.output_rows == 0 {
+            return;
+        }
+
+        let cause = match find_overtaken_message(&job.name, topic, position, &self.stalls).await {
+            Ok(None) => return,
+            Ok(Some(message)) => message,
+            Err(fault) => format!("the check failed: {}", fault.message),
+        };
+        self.raise_lasting_problem(
+            OVERTAKEN_CHANGE,
+            &format!("an older change may replace one that was applied without its log position ({cause})"),
+            "once the mirror has caught up, delete the rows that the source lacks, and have Debezium snapshot the \
+             table",
+        );
     }
 
     /// Acts on a mirror's condition after its last batch is published.

@@ -56,6 +56,16 @@ impl Mirror {
         }
     }
 
+    /// Removes the log positions, which release 0.3.0 did not store.
+    async fn forget_positions(&self) {
+        self.query("DELETE FROM tepui_stream_mirror_key").await;
+
+        let stored = self.fixture.register.writer(0).get().await.unwrap().unwrap();
+        let mut register: Value = serde_json::from_slice(&stored.value).unwrap();
+        register.as_object_mut().unwrap().remove("has_stamped_changes").unwrap();
+        self.fixture.register.replace(&register);
+    }
+
     async fn read_problems(&self) -> String {
         let stored = self.fixture.register.writer(0).get().await.unwrap().unwrap();
         serde_json::from_slice::<Value>(&stored.value).unwrap()["problems"].to_string()
@@ -108,6 +118,43 @@ async fn a_job_that_continues_another_inherits_its_positions_and_waiting_changes
             .await;
     };
     tokio::join!(mirror.run_until(&edits, "1,b 2,a 3,new"), Box::pin(produce));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgraded_mirror_reports_only_a_change_that_a_newer_one_has_overtaken() {
+    let Some(server) = Postgres::start().await else { return };
+    for (name, is_upgraded, unread, rows) in [
+        ("overtaken", true, update(0, 20, 2, "x").timestamp(20), "1,a 2,x 3,c 9,z"),
+        ("positioned", false, update(0, 20, 2, "x").timestamp(20), "1,a 2,b 3,c 9,z"),
+        ("lagging", true, update(0, 20, 1, "x").timestamp(20), "1,x 2,b 3,c 9,z"),
+        ("moved", true, update(0, 40, 2, "x").timestamp(40), "1,a 2,x 3,c 9,z"),
+    ] {
+        let mirror = Mirror::start(&server, name, "v text").await;
+        let applied = [
+            update(0, 10, 1, "a").timestamp(10),
+            update(1, 30, 2, "b").timestamp(30),
+            update(1, 50, 3, "c").timestamp(50),
+        ];
+        mirror.fixture.produce(applied).await;
+        mirror.run_until(&[], "1,a 2,b 3,c").await;
+        if is_upgraded {
+            mirror.forget_positions().await;
+        }
+
+        let lagging = [update(0, 15, 1, "a").timestamp(15), unread, update(0, 60, 9, "z").timestamp(60)];
+        mirror.fixture.produce(lagging).await;
+        mirror.run_until(&[], rows).await;
+
+        let problems = mirror.read_problems().await;
+        assert_eq!(problems.contains("mirror_overtaken_change"), name == "overtaken", "{name}: {problems}");
+        if name == "overtaken" {
+            assert_has(&problems, "changes-0, message at offset 2");
+
+            let snapshot = send(1, 2, &create_event("r", 70, &json!({ "id": 2, "v": "b" })));
+            mirror.fixture.produce([snapshot.timestamp(70)]).await;
+            mirror.run_until(&[], "1,a 2,b 3,c 9,z").await;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
