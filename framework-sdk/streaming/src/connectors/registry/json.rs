@@ -4,13 +4,11 @@
 //! types of the payload.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::datum::{Budget, Datum, MAX_VALUES, Member};
+use super::datum::{Budget, Datum, Member};
 use super::debezium::{FieldHazards, has_array_placeholder};
 use super::error::PayloadError;
 use crate::language::job::SemanticType;
@@ -19,76 +17,133 @@ use crate::language::job::SemanticType;
 const MAX_SCHEMA_BYTES: usize = 1 << 20;
 
 pub(super) fn parse(payload: &[u8]) -> Result<Datum<'_>, PayloadError> {
-    let text = serde_json::from_slice::<&RawValue>(payload)?.get();
-    parse_value(text, &mut Budget::for_payload(payload), 0)
+    let json = serde_json::from_slice::<&RawValue>(payload)?;
+    TreeBuilder::build(json, Budget::for_payload(payload))
 }
 
-/// `text` is valid JSON without surrounding space.
-fn parse_value<'a>(text: &'a str, budget: &mut Budget, depth: usize) -> Result<Datum<'a>, PayloadError> {
-    budget.take(1, depth)?;
-    Ok(match text.as_bytes().first() {
-        Some(b'{') => {
-            let mut members = Vec::new();
-            for (name, value) in split(text)? {
-                members.push(Member::new(unquote(name)?, parse_value(value, budget, depth + 1)?));
+/// Builds a tree in one pass. It checks no syntax, because a [`RawValue`] is valid JSON.
+struct TreeBuilder<'a> {
+    text: &'a str,
+    /// The index of the next byte.
+    at: usize,
+    budget: Budget,
+}
+
+impl<'a> TreeBuilder<'a> {
+    fn build(json: &'a RawValue, budget: Budget) -> Result<Datum<'a>, PayloadError> {
+        Self { text: json.get(), at: 0, budget }.read_value(0)
+    }
+
+    fn read_value(&mut self, depth: usize) -> Result<Datum<'a>, PayloadError> {
+        self.budget.take(1, depth)?;
+        Ok(match self.peek_token()? {
+            b'{' => Datum::Object(self.read_members(depth + 1)?),
+            b'[' => Datum::List(self.read_items(depth + 1)?),
+            b'"' => Datum::Text(self.read_string()?),
+            _ => self.read_scalar(),
+        })
+    }
+
+    fn read_members(&mut self, depth: usize) -> Result<Vec<Member<'a>>, PayloadError> {
+        self.at += 1;
+        let mut members = Vec::new();
+        while self.peek_token()? != b'}' {
+            let name = self.read_string()?;
+            members.push(Member::new(name, self.read_value(depth)?));
+        }
+
+        self.at += 1;
+        Ok(members)
+    }
+
+    fn read_items(&mut self, depth: usize) -> Result<Vec<Datum<'a>>, PayloadError> {
+        self.at += 1;
+        let mut items = Vec::new();
+        while self.peek_token()? != b']' {
+            items.push(self.read_value(depth)?);
+        }
+
+        self.at += 1;
+        Ok(items)
+    }
+
+    fn read_string(&mut self) -> Result<Cow<'a, str>, PayloadError> {
+        let text = self.text;
+        let bytes = text.as_bytes();
+        let start = self.at;
+        let mut end = start + 1;
+        let mut has_escape = false;
+        loop {
+            end += memchr::memchr2(b'"', b'\\', &bytes[end..]).ok_or(PayloadError::Truncated)?;
+            if bytes[end] == b'"' {
+                break;
             }
-            Datum::Object(members)
+            has_escape = true;
+            end += 2;
         }
-        Some(b'[') => {
-            let items = split(text)?.into_iter().map(|(_, item)| parse_value(item, budget, depth + 1));
-            Datum::List(items.collect::<Result<_, _>>()?)
-        }
-        Some(b'"') => Datum::Text(unquote(text)?),
-        Some(b'n') => Datum::Null,
-        Some(b't' | b'f') => Datum::Bool(text == "true"),
-        _ => match text.parse() {
-            Ok(number) if text != "-0" => Datum::Int(number),
-            _ => Datum::Number(text.into()),
-        },
-    })
-}
 
-fn unquote(text: &str) -> Result<Cow<'_, str>, PayloadError> {
-    match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        Some(plain) if !plain.contains('\\') => Ok(Cow::Borrowed(plain)),
-        _ => Ok(Cow::Owned(serde_json::from_str(text)?)),
+        self.at = end + 1;
+        if has_escape {
+            return Ok(Cow::Owned(serde_json::from_str::<String>(&text[start..=end])?));
+        }
+        Ok(Cow::Borrowed(&text[start + 1..end]))
+    }
+
+    fn read_scalar(&mut self) -> Datum<'a> {
+        let text = self.text;
+        let bytes = text.as_bytes();
+        let start = self.at;
+        while self.at < bytes.len()
+            && !matches!(bytes[self.at], b',' | b']' | b'}' | b' ' | b'\t' | b'\n' | b'\r')
+        {
+            self.at += 1;
+        }
+
+        let token = &text[start..self.at];
+        match bytes[start] {
+            b'n' => Datum::Null,
+            b't' => Datum::Bool(true),
+            b'f' => Datum::Bool(false),
+            _ => match token.parse() {
+                Ok(number) if token != "-0" => Datum::Int(number),
+                _ => Datum::Number(token.into()),
+            },
+        }
+    }
+
+    /// Skips space and separators, and returns the byte after them.
+    fn peek_token(&mut self) -> Result<u8, PayloadError> {
+        let bytes = self.text.as_bytes();
+        while self.at < bytes.len() {
+            match bytes[self.at] {
+                b',' | b':' | b' ' | b'\t' | b'\n' | b'\r' => self.at += 1,
+                byte => return Ok(byte),
+            }
+        }
+        Err(PayloadError::Truncated)
     }
 }
 
-/// Returns the JSON texts of the names and values of an object, or of an array, whose names are empty.
-fn split(text: &str) -> Result<Vec<(&str, &str)>, serde_json::Error> {
-    serde_json::Deserializer::from_str(text).deserialize_any(ChildrenVisitor)
+/// Kafka Connect's wrapper.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ConnectWrapper<'a> {
+    #[serde(borrow)]
+    schema: &'a RawValue,
+    #[serde(borrow)]
+    payload: &'a RawValue,
 }
 
-struct ChildrenVisitor;
-
-impl<'de> Visitor<'de> for ChildrenVisitor {
-    type Value = Vec<(&'de str, &'de str)>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or an array")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut children = Vec::new();
-        while let Some((name, value)) = map.next_entry::<&RawValue, &RawValue>()? {
-            if children.len() == MAX_VALUES {
-                return Err(A::Error::custom(PayloadError::TooManyValues(MAX_VALUES)));
-            }
-            children.push((name.get(), value.get()));
+impl<'a> ConnectWrapper<'a> {
+    /// Returns `None` for any other message, and for invalid JSON.
+    fn parse(message: &'a [u8]) -> Option<Self> {
+        let members = message.trim_ascii_start().strip_prefix(b"{")?.trim_ascii_start();
+        if !members.starts_with(b"\"schema\"") && !members.starts_with(b"\"payload\"") {
+            return None;
         }
-        Ok(children)
-    }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
-        let mut children = Vec::new();
-        while let Some(item) = items.next_element::<&RawValue>()? {
-            if children.len() == MAX_VALUES {
-                return Err(A::Error::custom(PayloadError::TooManyValues(MAX_VALUES)));
-            }
-            children.push(("", item.get()));
-        }
-        Ok(children)
+        let wrapper: Self = serde_json::from_slice(message).ok()?;
+        wrapper.schema.get().starts_with(['{', 'n']).then_some(wrapper)
     }
 }
 
@@ -195,20 +250,10 @@ impl ConnectReader {
         &mut self,
         payload: &'a [u8],
     ) -> Result<(Datum<'a>, Option<&ConnectType>), PayloadError> {
-        let text = serde_json::from_slice::<&RawValue>(payload)?.get();
-        let mut budget = Budget::for_payload(payload);
-        let children = if text.starts_with('{') { split(text)? } else { Vec::new() };
-        let (schema, text) = match children[..] {
-            [("\"schema\"", schema), ("\"payload\"", text)]
-            | [("\"payload\"", text), ("\"schema\"", schema)]
-                if schema.starts_with(['{', 'n']) =>
-            {
-                (schema, text)
-            }
-            _ => ("null", text),
-        };
+        let Some(wrapper) = ConnectWrapper::parse(payload) else { return Ok((parse(payload)?, None)) };
 
-        let mut datum = parse_value(text, &mut budget, 0)?;
+        let mut datum = TreeBuilder::build(wrapper.payload, Budget::for_payload(payload))?;
+        let schema = wrapper.schema.get();
         if schema == "null" {
             return Ok((datum, None));
         }
@@ -223,5 +268,56 @@ impl ConnectReader {
         let (_, kind) = self.last.insert(last);
         kind.annotate(&mut datum);
         Ok((datum, Some(kind)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_end_at_the_same_place_with_any_space() {
+        let template =
+            r#"_{_"a\"\\"_:_[_1_,_-0_,_[_]_,_{_}_,_"é,]}"_,_null_,_1.50e+3_]_,_""_:_true_,_""_:_false_}_"#;
+        let items = vec![
+            Datum::Int(1),
+            Datum::Number("-0".into()),
+            Datum::List(Vec::new()),
+            Datum::Object(Vec::new()),
+            Datum::Text("é,]}".into()),
+            Datum::Null,
+            Datum::Number("1.50e+3".into()),
+        ];
+        let expected = Datum::Object(vec![
+            Member::new("a\"\\", Datum::List(items)),
+            Member::new("", Datum::Bool(true)),
+            Member::new("", Datum::Bool(false)),
+        ]);
+
+        for space in ["", " ", "\t", "\n", "\r\n"] {
+            let text = template.replace('_', space);
+            assert_eq!(parse(text.as_bytes()).unwrap(), expected);
+            for end in 0..text.trim_end().len() {
+                assert!(parse(&text.as_bytes()[..end]).is_err());
+            }
+        }
+        for invalid in ["[1 2]", "[1,]", r#"{"a",1}"#, "nul", "01", r#""\ud800""#] {
+            assert!(parse(invalid.as_bytes()).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn a_wrapper_has_exactly_a_schema_and_a_payload() {
+        for (text, is_wrapper) in [
+            (r#" { "schema": null, "payload": 1 }"#, true),
+            (r#"{"payload":1,"schema":{"type":"int32"}}"#, true),
+            (r#"{"schema":"public","payload":1}"#, false),
+            (r#"{"schema":null,"payload":1,"id":2}"#, false),
+            (r#"{"payload":1}"#, false),
+            ("[null,1]", false),
+        ] {
+            let expected = if is_wrapper { Datum::Int(1) } else { parse(text.as_bytes()).unwrap() };
+            assert_eq!(ConnectReader::default().parse(text.as_bytes()).unwrap().0, expected, "{text}");
+        }
     }
 }
