@@ -31,6 +31,11 @@ impl LineConverter {
 
 /// Returns a row as the input of a composite type. Unlike a cast, that parses each field exactly as `COPY` does.
 pub(super) fn render_as_record(line: &str) -> String {
+    if memchr::memchr3(b'\t', b'\\', b'"', line.as_bytes()).is_none() {
+        // One field without escapes, like most keys.
+        return format!("(\"{line}\")");
+    }
+
     let quote = |text: String| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\"\""));
     let fields: Vec<String> = split_fields(line).map(|field| field.map(quote).unwrap_or_default()).collect();
     format!("({})", fields.join(","))

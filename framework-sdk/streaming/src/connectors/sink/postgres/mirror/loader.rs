@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::order::{ChangeOrder, OrderedBatch, UnknownOrder};
 use super::script::{self, LINE_DETAILS, NEW_KEYS, TRUNCATED_KEYS};
 use super::state::{Change, Layout, MirrorSummary, WaitingChange};
-use super::store::{MirrorStore, encode, encode_id};
+use super::store::{MirrorStore, encode, encode_id, render_key_fields};
 use super::waiting::WaitingAttempts;
 use crate::connectors::registry::ChangeKind;
 use crate::connectors::sink::PublishError;
@@ -196,16 +196,21 @@ impl MirrorLoader {
         register: &Register,
     ) -> Result<(OrderedBatch, Vec<Change>), PublishError> {
         let mut summary = if self.has_store { store.read_summary(session).await? } else { None };
+        let mut staged = self.read_staged(staging, register).await?;
         if self.has_store && summary.is_none() {
-            let starts = find_starts(register, &self.read_staged(staging, register).await?);
+            let starts = find_starts(register, &staged);
             store.register(session, register, route, &starts).await?;
             summary = store.read_summary(session).await?;
         }
         let summary = summary.unwrap_or_default();
+
+        let staged_order = self.layout.key.clone();
         self.layout.adopt_key_order(&summary.key);
+        if self.layout.key != staged_order {
+            staged = self.read_staged(staging, register).await?;
+        }
         let mut summary = MirrorSummary { key: self.layout.list_key_names(), ..summary };
 
-        let mut staged = self.read_staged(staging, register).await?;
         let mut waiting = Vec::new();
         let mut keys = BTreeMap::new();
         if self.has_store {
@@ -353,12 +358,10 @@ async fn copy_keys(session: &Session, batch: &OrderedBatch) -> Result<(), BatchE
     for (key, change) in last_changes {
         let Some(state) = batch.keys.get(key) else { continue };
         let line = format!(
-            "\\\\x{}\t\\\\x{}\t{}\t{}\t\\\\x{}\t{}\n",
-            encode_id(key),
-            hex::encode(key),
+            "{}\t{}\t{}\t{}\n",
+            render_key_fields(key, state),
             state.stamp.partition,
             state.stamp.offset,
-            encode(state),
             batch.layout.is_deletion(&change.line)
         );
         copy.write(line.as_bytes()).await?;

@@ -21,7 +21,7 @@ const EXTRA_EXPIRED_KEYS: usize = 1000;
 
 pub(super) fn create_new_keys() -> String {
     format!(
-        "CREATE TABLE {NEW_KEYS} (id bytea, key bytea, part int, message bigint, state bytea, is_deleted boolean) \
+        "CREATE TABLE {NEW_KEYS} (id bytea, key bytea, state bytea, part int, message bigint, is_deleted boolean) \
          ON COMMIT DROP"
     )
 }

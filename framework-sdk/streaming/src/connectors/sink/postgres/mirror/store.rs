@@ -2,6 +2,7 @@
 //!
 //! Keys and JSON are `bytea`, so that no database encoding can reject them.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest::{SHA256, digest};
@@ -231,6 +232,23 @@ pub(super) fn encode_id(key: &str) -> String {
     if key.len() <= MAX_ID_BYTES { hex::encode(key) } else { hex::encode(digest(&SHA256, key.as_bytes())) }
 }
 
+/// Returns the ID, the key and the state of a key as `bytea` fields of `COPY`.
+pub(super) fn render_key_fields(key: &str, state: &KeyState) -> String {
+    let field = render_bytea(key);
+    let id =
+        if key.len() <= MAX_ID_BYTES { field.clone() } else { format!("\\\\x{}", encode_id(key)).into() };
+    let state = serde_json::to_string(state).expect("plain data always serializes to JSON");
+    format!("{id}\t{field}\t{}", render_bytea(&state))
+}
+
+/// ASCII without escapes stands for itself in every database encoding, at half the size of hexadecimal.
+fn render_bytea(text: &str) -> Cow<'_, str> {
+    let is_plain = text.is_ascii()
+        && memchr::memchr3(b'\t', b'\n', b'\r', text.as_bytes()).is_none()
+        && memchr::memchr2(b'\\', 0, text.as_bytes()).is_none();
+    if is_plain { Cow::Borrowed(text) } else { Cow::Owned(format!("\\\\x{}", hex::encode(text))) }
+}
+
 /// Returns JSON in hexadecimal.
 pub(super) fn encode(value: &impl Serialize) -> String {
     hex::encode(serde_json::to_vec(value).expect("plain data always serializes to JSON"))
@@ -249,4 +267,19 @@ fn invalid_state() -> PublishError {
     let message =
         format!("a table {MIRROR_TABLE}* has an invalid row; restore it, or mirror into a new table");
     PublishError::permanent("sink.url", message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ascii_without_escapes_is_copied_as_it_is() {
+        assert_eq!(render_bytea("(\"a b\",)"), "(\"a b\",)");
+        for (text, digits) in
+            [("\\", "5c"), ("\t", "09"), ("\n", "0a"), ("\r", "0d"), ("\0", "00"), ("é", "c3a9")]
+        {
+            assert_eq!(render_bytea(text), format!("\\\\x{digits}"));
+        }
+    }
 }
