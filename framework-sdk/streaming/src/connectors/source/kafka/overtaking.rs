@@ -51,6 +51,9 @@ async fn search_topic(
 ) -> Result<Option<String>, KafkaFault> {
     let kafka = Box::pin(connect(&topic.cluster, job)).await?;
     let (_, offsets, _) = Box::pin(fetch_offsets(&kafka, &topic.topic)).await?;
+    if offsets.len() < 2 {
+        return Ok(None);
+    }
 
     let mut unread = BTreeMap::new();
     for (partition, offsets) in offsets {

@@ -92,11 +92,11 @@ impl<S, X, P> Engine<S, X, P> {
         }
         extension.has_stamped_changes = true;
 
-        let position = &self.register.committed.position;
-        if position.len() < 2 || self.register.totals.output_rows == 0 {
+        if self.register.totals.output_rows == 0 {
             return;
         }
 
+        let position = &self.register.committed.position;
         let cause = match find_overtaken_message(&job.name, topic, position, &self.stalls).await {
             Ok(None) => return,
             Ok(Some(message)) => message,
