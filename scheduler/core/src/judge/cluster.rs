@@ -39,6 +39,9 @@ pub(crate) trait Cluster {
     /// Returns whether the driver exists and has not ended.
     fn has_driver(&self, name: &str) -> bool;
 
+    /// Returns whether the driver has agreed to be replaced for a silence that is shorter than its lease.
+    fn is_fenced(&self, name: &str) -> bool;
+
     /// Returns the driver's current run, if it is staging or running.
     fn find_run(&self, name: &str) -> Option<DriverRun<'_>>;
 
@@ -75,5 +78,6 @@ pub(crate) enum Order {
         name: String,
         subject: Subject,
     },
+    ReplaceHungDriver(String),
     GiveWay(Cause),
 }

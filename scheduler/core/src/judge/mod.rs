@@ -13,6 +13,7 @@ mod agents;
 mod cluster;
 mod drivers;
 mod evidence;
+mod hangs;
 mod masters;
 mod panel;
 mod pause;

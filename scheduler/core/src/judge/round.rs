@@ -8,6 +8,7 @@ use super::agents::AgentRules;
 use super::cluster::{Cluster, Order};
 use super::drivers::DriverRules;
 use super::evidence::{Evidence, ReportedWait};
+use super::hangs::HangRule;
 use super::masters::MasterRules;
 use super::panel::Panel;
 use super::verdict::{Action, Finding, Observer, Verdict};
@@ -27,6 +28,7 @@ pub(crate) struct Judge {
     masters: MasterRules,
     agents: AgentRules,
     drivers: DriverRules,
+    hangs: HangRule,
     /// The agents that the last round found impaired, whether or not the budget allowed their isolation.
     impaired: BTreeSet<AgentId>,
 }
@@ -71,6 +73,8 @@ impl Judge {
         generation: u64,
         observation: Option<&Observation>,
     ) {
+        self.hangs.record(now_ms, name, generation, observation);
+
         let is_new_run = observation.is_some_and(|seen| self.drivers.record(now_ms, name, generation, seen));
         let waiting = observation.filter(|seen| !seen.waits.is_empty());
         if is_new_run || waiting.is_none() {
@@ -118,6 +122,7 @@ impl Judge {
         self.masters.judge(&mut round);
         self.agents.judge(&mut round, &mut self.panel);
         self.drivers.judge(&mut round, &mut self.panel);
+        self.hangs.judge(&mut round, &mut self.panel);
         self.panel.examine(&mut round);
 
         self.impaired.clear();

@@ -14,7 +14,7 @@ use tepui_proto::tepui::observation::probe_request::Peer;
 use crate::ids::AgentId;
 use crate::judge::{Action, Cluster, DriverRun, Observer, Order, ROUND_MS, Verdict};
 use crate::master::core::Master;
-use crate::master::drivers::relocation;
+use crate::master::drivers::{allows_suspicion, relocation};
 use crate::master::effect::{Effect, LogLevel};
 use crate::master::input::ProposalId;
 use crate::master::timers::Timer;
@@ -159,6 +159,9 @@ impl Master {
             Order::MoveDriver { name, subject } => {
                 self.with_supervisor(|supervisor, cx| supervisor.move_waiting_driver(cx, &name, &subject));
             }
+            Order::ReplaceHungDriver(name) => {
+                self.with_supervisor(|supervisor, cx| supervisor.replace_hung_driver(cx, &name));
+            }
             Order::GiveWay(cause) => self.effects.push(Effect::GiveWay { cause }),
         }
     }
@@ -228,6 +231,11 @@ impl Cluster for ClusterFacts<'_> {
 
     fn has_driver(&self, name: &str) -> bool {
         self.0.registry.driver(name).is_some_and(|driver| !driver.has_ended())
+    }
+
+    fn is_fenced(&self, name: &str) -> bool {
+        let registry = &self.0.registry;
+        registry.driver(name).is_some_and(|driver| allows_suspicion(registry, driver))
     }
 
     fn find_run(&self, name: &str) -> Option<DriverRun<'_>> {

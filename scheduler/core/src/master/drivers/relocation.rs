@@ -51,6 +51,15 @@ impl Supervisor {
         }
     }
 
+    pub(crate) fn replace_hung_driver(&mut self, cx: &mut Context<'_>, name: &str) {
+        let registry = cx.registry;
+        let Some(driver) = registry.driver(name) else { return };
+
+        if self.relocate(cx, driver, "it stopped renewing its lease although its host works") {
+            self.suspected.insert(name.to_owned(), driver.generation);
+        }
+    }
+
     fn vacate(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,6 +1,7 @@
 //! Tests of the judge with a driver on one of several hosts. The simulation's liveness mode covers the product of
 //! faults; these cover timing, trust and cost.
 
+use tepui_proto::fencing;
 use tepui_proto::observation::{Cause, Observation, Subject};
 
 use super::*;
@@ -74,6 +75,39 @@ impl Hosts {
                 observation: Some(self.observe(&self.driver_waits)),
             };
             self.fixture.harness.operator(OperatorCall::RenewLease(call), Some(&self.launched.token));
+        }
+    }
+
+    fn declare_fencing(&mut self) {
+        let info = v1::FrameworkInfo {
+            id: Some(v1::FrameworkId { value: Some(self.launched.framework_id.clone()) }),
+            labels: Some(v1::Labels { labels: vec![fencing::label()] }),
+            ..framework_info("stream")
+        };
+        self.fixture.harness.subscribe(info, Some(&self.launched.token));
+    }
+
+    /// Lets the driver renew its lease at the pace of a fenced one, and then stop.
+    fn pause_driver(&mut self, step_timeout_ms: Option<u64>, ms: u64) {
+        for _ in 0..4 {
+            self.renew_and_wait(step_timeout_ms, STEP_MS);
+        }
+        self.renew_and_wait(step_timeout_ms, ms);
+    }
+
+    fn renew_and_wait(&mut self, step_timeout_ms: Option<u64>, ms: u64) {
+        let call = call::RenewLease {
+            name: Some("d".into()),
+            generation: Some(self.launched.generation),
+            observation: Some(Observation { steps: Some(1), step_timeout_ms, ..Default::default() }),
+        };
+        self.fixture.harness.operator(OperatorCall::RenewLease(call), Some(&self.launched.token));
+
+        for _ in 0..ms / STEP_MS {
+            self.fixture.harness.advance(STEP_MS);
+            for index in 0..self.agents.len() {
+                self.step_agent(index);
+            }
         }
     }
 
@@ -187,6 +221,53 @@ fn a_firewall_between_all_agents_does_not_outlast_the_repair_of_a_disk() {
     hosts.agent_waits.pop();
     hosts.run(4_000);
     assert!(!hosts.is_silent(0));
+}
+
+#[test]
+fn a_paused_driver_is_replaced_before_its_lease_ends_but_not_twice_in_a_row() {
+    let mut hosts = Hosts::three();
+    hosts.declare_fencing();
+    hosts.pause_driver(Some(60_000), 4_750);
+    assert_eq!(hosts.generation(), 1);
+
+    hosts.renew_and_wait(Some(60_000), 9_000);
+    assert_eq!(hosts.generation(), 1, "it was already slow");
+
+    hosts.pause_driver(Some(60_000), 7_000);
+    assert_eq!(hosts.generation(), 2);
+
+    hosts.pause_driver(Some(60_000), 9_000);
+    assert_eq!(hosts.generation(), 2);
+    assert!((0..3).all(|index| !hosts.is_silent(index)));
+}
+
+#[test]
+fn a_paused_driver_keeps_its_lease_without_fencing_a_next_step_or_another_host() {
+    for (ips, is_fenced, step_timeout_ms) in [
+        (THREE_HOSTS, false, Some(60_000)),
+        (THREE_HOSTS, true, None),
+        (["127.0.0.1", "127.0.0.2", "127.0.0.3"], true, Some(60_000)),
+    ] {
+        let mut hosts = Hosts::new(&ips, "cpus:4;mem:1024");
+        if is_fenced {
+            hosts.declare_fencing();
+        }
+
+        hosts.pause_driver(step_timeout_ms, 9_000);
+        assert_eq!((hosts.generation(), hosts.probes), (1, 0));
+    }
+}
+
+#[test]
+fn a_busy_disk_excuses_a_silent_driver() {
+    let mut hosts = Hosts::three();
+    hosts.declare_fencing();
+    hosts.agent_waits = vec![(0, Subject::OwnDisk)];
+    hosts.run(1_500);
+
+    hosts.agent_waits.clear();
+    hosts.pause_driver(Some(60_000), 9_000);
+    assert_eq!(hosts.generation(), 1);
 }
 
 #[test]
