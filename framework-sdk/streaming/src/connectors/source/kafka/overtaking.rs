@@ -19,6 +19,8 @@ use crate::storage::position::Position;
 use crate::storage::stall::{StallReason, StallTracker};
 
 const MAX_MESSAGES: usize = 2_000_000;
+/// A client above its quota gets empty responses. Starting over at each would never finish.
+const MAX_EMPTY_FETCHES: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Describes a message after `position` that has been overtaken, if there is one. It waits for the brokers.
@@ -135,13 +137,16 @@ impl OvertakingSearch<'_> {
 
     /// Returns at least one message, or `None` at the cursor's end.
     async fn read_next(&self, cursor: &mut PartitionCursor) -> Result<Option<Vec<Message>>, KafkaFault> {
+        let mut empty_fetches = 0;
         while !cursor.is_done() {
             let offset = cursor.offset();
             let messages = cursor.read(self.kafka).await?;
             if !messages.is_empty() {
                 return Ok(Some(messages));
             }
-            if cursor.offset() == offset {
+
+            empty_fetches = if cursor.offset() == offset { empty_fetches + 1 } else { 0 };
+            if empty_fetches == MAX_EMPTY_FETCHES {
                 return Err(KafkaFault::transient(format!("the brokers have no data at offset {offset}")));
             }
         }
