@@ -301,8 +301,11 @@ impl Detector<'_> {
             Cause::new(why, remedy, &command)
         });
 
-        let since_ms =
-            driver.attempts.last().map_or(0, |attempt| attempt.ended_at_ms()).max(driver.submitted_wall_ms);
+        let since_ms = driver
+            .own_attempts()
+            .next_back()
+            .and_then(|attempt| attempt.ended_at_ms)
+            .unwrap_or(driver.submitted_wall_ms);
         Some(
             Problem::new(problem::DRIVER_WAITING, Subject::driver(registry, driver), "cannot start", cause)
                 .since(since_ms),

@@ -166,7 +166,12 @@ impl Tracker {
             .iter()
             .skip_while(|run| (run.generation, run.started_at_ms) != (seen.generation, seen.started_at_ms));
         let Some(run) = runs.next() else { return unknown };
-        let was_last = runs.next().is_none_or(|next| next.started_at_ms() >= later.submitted_at_ms());
+
+        // After the clock has gone back, the later submission seems to precede this run and all its restarts.
+        let ended_ms = run.ended_at_ms.unwrap_or(run.started_at_ms());
+        let was_last = runs
+            .next()
+            .is_none_or(|next| (ended_ms..=next.started_at_ms()).contains(&later.submitted_at_ms()));
         let supervise = last.spec.as_ref().and_then(|spec| spec.supervise).unwrap_or_default();
 
         match run.state() {
@@ -307,6 +312,8 @@ mod tests {
             (view(25, DriverFailed, &[Some(0), Some(9), Some(9)]), (EndState::Finished, 0)),
             // The second run may be a restart, or belong to a submission in between.
             (view(25, DriverRunning, &[Some(7), Some(0), None]), (EndState::Unknown, 1)),
+            // The clock has gone back after a restart that succeeded.
+            (view(1, DriverQueued, &[Some(7), Some(0)]), (EndState::Unknown, 1)),
         ] {
             assert_eq!(follow(vec![view(5, DriverRunning, &[None]), later]), Some(expected));
         }
