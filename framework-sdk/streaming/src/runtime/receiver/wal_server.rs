@@ -257,6 +257,10 @@ async fn append(
     let AppendQuery { at, complete, size } = query;
     let max_backlog = server.max_backlog;
     let addition = (at == 0 || size.is_some()).then(|| server.disk.announce_addition());
+
+    // It is dropped when the request ends: with a response, or because the writer has cancelled it.
+    let request = Arc::new(());
+    let waiter = Arc::downgrade(&request);
     let write = server.disk.write(move |store| {
         let _addition = addition;
         let added = match size {
@@ -266,7 +270,7 @@ async fn append(
             Some(size) => store.copy(&log, at, size, &blocks),
             None if complete => store.complete(&log, at, &blocks),
             None if store.bytes() >= max_backlog => Err(WalStoreError::BacklogFull),
-            None => store.append(&log, at, &blocks),
+            None => store.append_if_awaited(&log, at, &blocks, || waiter.strong_count() > 0),
         };
         added.map(|()| Bytes::new())
     });

@@ -193,6 +193,20 @@ impl WalStore {
     /// # Errors
     /// If the WAL is closed or its size is not `at`. Nothing is appended in that case.
     pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), WalStoreError> {
+        self.append_if_awaited(name, at, blocks, || true)
+    }
+
+    /// Like [`Self::append`], but discards the blocks if nobody waits for them any more once they are synced.
+    ///
+    /// Their writer has ended the WAL by then. A replica that grew afterwards would look like the only copy of
+    /// acknowledged records, for which the driver holds the watermark.
+    pub(crate) fn append_if_awaited(
+        &self,
+        name: &str,
+        at: u64,
+        blocks: &[u8],
+        is_awaited: impl FnOnce() -> bool,
+    ) -> Result<(), WalStoreError> {
         let _writing = lock(&self.writing);
         if self.is_sealed() {
             return Err(WalStoreError::Sealed);
@@ -214,7 +228,8 @@ impl WalStore {
         if size != at {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: size, expected: at });
         }
-        self.write_blocks(name, at, blocks, false)?;
+        // A read may find a corrupt block meanwhile, which closes the WAL, so the driver takes its size for final.
+        self.write_blocks(name, at, blocks, |log| !log.closed && is_awaited())?;
 
         // The blocks are durable, so a failure here must not make their sender repeat them.
         let mark = self.with_log(name, |log| log.size_mark.take())?;
@@ -353,20 +368,28 @@ impl WalStore {
             return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: size, expected: at });
         }
 
-        self.write_blocks(name, at, blocks, true)?;
+        self.write_blocks(name, at, blocks, |_| true)?;
         self.with_log(name, |log| log.record_verification(&(at..at + blocks.len() as u64), &[]))
     }
 
-    /// The caller must hold `writing`. Only a repair may change a closed WAL.
-    fn write_blocks(&self, name: &str, at: u64, blocks: &[u8], is_repair: bool) -> Result<(), WalStoreError> {
+    /// The caller must hold `writing`. After the fsync, `may_keep` decides whether the blocks count.
+    fn write_blocks(
+        &self,
+        name: &str,
+        at: u64,
+        blocks: &[u8],
+        may_keep: impl FnOnce(&WalFile) -> bool,
+    ) -> Result<(), WalStoreError> {
         let path = self.path(name)?;
         let file = self.with_log(name, |log| Arc::clone(&log.file))?;
         let written = file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&file));
 
         let result = self.with_log(name, |log| match written {
-            // A read has found a corrupt block meanwhile, and the driver may have taken the size for final.
-            Ok(()) if log.closed && !is_repair => Err(WalStoreError::Closed(name.to_owned())),
             Ok(()) => {
+                if !may_keep(log) {
+                    return Err(WalStoreError::Closed(name.to_owned()));
+                }
+
                 // The size grows only after the fsync, because the driver takes it for durable.
                 log.add_boundary(at + blocks.len() as u64);
                 Ok(())
@@ -569,6 +592,25 @@ mod tests {
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o750)).unwrap();
         drop(open(&dir));
         assert_eq!(mode(&dir), 0o750);
+    }
+
+    #[test]
+    fn an_append_that_is_given_up_during_its_write_does_not_lengthen_the_replica() {
+        let dir = tempfile::tempdir().unwrap();
+        let block = block::encode(None, b"a").unwrap().0;
+        let length = block.len() as u64;
+        let store = open(dir.path());
+        store.append("x", 0, &block).unwrap();
+
+        let is_unwritten = || fs::metadata(dir.path().join("x.log")).unwrap().len() == length;
+        assert!(store.append_if_awaited("x", length, &block, is_unwritten).is_err());
+        assert!(store.append_if_awaited("new", 0, &block, || false).is_err());
+        assert_eq!(store.bytes(), length);
+        drop(store);
+
+        let store = open(dir.path());
+        assert_eq!(store.bytes(), length);
+        assert_eq!(store.read("x", 0, u64::MAX).unwrap(), block);
     }
 
     #[test]
