@@ -25,6 +25,10 @@ const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FROZEN_CHECKS: u32 = 5;
 /// The same for one that still serves its WALs, and so may be accepting records.
 const DISCONNECTED_CHECKS: u32 = 60;
+/// The time that the driver gets to work around a frozen receiver, which a move of the driver would only delay.
+const FROZEN_GRACE: Duration = Duration::from_secs(15);
+/// The wait that it reports meanwhile. The judge probes the host, but tries the driver elsewhere only from 5 s.
+const MAX_FROZEN_WAIT: Duration = Duration::from_secs(4);
 
 /// A running executor on another agent than the driver's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +73,10 @@ struct PassedChecks {
 }
 
 impl PassedChecks {
+    fn shows_working_path(self, is_isolated: bool) -> bool {
+        self.count > 1 && self.has_open_port && !is_isolated
+    }
+
     /// A driver that `is_isolated` reaches no executor on another agent, so a firewall may explain the absence.
     fn is_stuck(self, wal: WalContact, is_isolated: bool) -> bool {
         if wal == WalContact::Silent {
@@ -121,7 +129,10 @@ async fn report(
             };
 
             let waited = previous.get(&agent).map_or(DETECTION_TIME, |waited| *waited + POLL_INTERVAL);
-            recorder.record_wait(&subject, cause, waited);
+            let is_frozen = cause == Cause::Link && connected.reachable_agents.borrow().contains(&agent);
+            let reported =
+                if is_frozen && waited < FROZEN_GRACE { waited.min(MAX_FROZEN_WAIT) } else { waited };
+            recorder.record_wait(&subject, cause, reported);
             waits.insert(agent, waited);
         }
 
@@ -175,6 +186,7 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
 
         let previous = std::mem::take(&mut passed);
         let mut stuck = BTreeSet::new();
+        let mut reachable = BTreeSet::new();
         for (peer, result) in peers.iter().zip(results) {
             if result == HostContact::Unreachable {
                 continue;
@@ -185,6 +197,9 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
             checks.has_open_port |= result == HostContact::AgentAndPort;
             passed.insert(peer.task.clone(), checks);
 
+            if checks.shows_working_path(is_isolated) {
+                reachable.insert(peer.agent.clone());
+            }
             if checks.is_stuck(find_wal_contact(client, peer), is_isolated) {
                 stuck.insert(peer.task.clone());
             }
@@ -195,6 +210,7 @@ async fn check_hosts(client: &WalClient, connected: &ConnectedExecutors) -> Infa
             stuck.clear();
         }
         connected.stuck_receivers.send_replace(stuck);
+        connected.reachable_agents.send_replace(reachable);
         sleep(HOST_CHECK_INTERVAL).await;
     }
 }
@@ -238,6 +254,25 @@ mod tests {
             assert_eq!(checks.is_stuck(wal, true), is_stuck, "{wal:?}, {checks:?}");
             assert!(checks.is_stuck(wal, false));
             assert!(!PassedChecks { count: FROZEN_CHECKS - 1, has_open_port }.is_stuck(wal, false));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_frozen_receiver_is_capped_during_its_grace() {
+        let connected = ConnectedExecutors::default();
+        let peer = Peer { task: String::new(), agent: "a1".to_owned(), contact: Contact::Absent };
+        connected.peers.send_replace(vec![peer]);
+        connected.reachable_agents.send_replace(BTreeSet::from(["a1".to_owned()]));
+
+        for (elapsed_ms, reported_ms) in [(2_100, 3_000), (8_100, 4_000), (16_100, 17_000)] {
+            let recorder = Recorder::new(|| tokio::time::Instant::now().into_std());
+            timeout(Duration::from_millis(elapsed_ms), report(None, &connected, &recorder))
+                .await
+                .unwrap_err();
+            assert_eq!(
+                recorder.observe().waits,
+                [Subject::Agent("a1".into()).to_wait(Cause::Link, reported_ms)]
+            );
         }
     }
 

@@ -74,6 +74,8 @@ pub(crate) struct ConnectedExecutors {
     pub(super) peers: watch::Sender<Vec<Peer>>,
     /// The tasks of the receivers that do not connect, although their agents respond to the driver.
     pub(super) stuck_receivers: watch::Sender<BTreeSet<String>>,
+    /// The agents of silent receivers to which the driver's path works.
+    pub(super) reachable_agents: watch::Sender<BTreeSet<String>>,
 }
 
 #[derive(Clone, Debug)]
@@ -107,6 +109,7 @@ impl Default for ConnectedExecutors {
             suspicion_timeout: watch::Sender::new(None),
             peers: watch::Sender::default(),
             stuck_receivers: watch::Sender::default(),
+            reachable_agents: watch::Sender::default(),
         }
     }
 }
