@@ -59,7 +59,7 @@ impl Job {
             self.edit().queued = false;
             self.log(
                 now_ms,
-                "the clock went back; the schedule continues with the times that have had no run",
+                "the clock went back; the schedule continues from now, and skipped times before now get no run",
             );
         }
     }
