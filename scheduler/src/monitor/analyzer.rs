@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tepui_raft_store::Status;
-use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::clock::{MAX_SKEW_MS, unix_time_ms, uptime_ms};
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::sync::lock;
 use tokio::task::{JoinError, spawn_blocking};
@@ -136,12 +136,17 @@ impl Analyzer {
         let app = &*self.app;
         let started = Instant::now();
         let now_ms = unix_time_ms();
+        let step_ms = self.tracker.follow_clock(now_ms.cast_signed() - uptime_ms());
         let monitor = &app.stats.monitor;
         let view = app.read_view();
         let registry = &view.registry;
         let jobs = lock(&monitor.jobs).clone();
 
         let mut events = self.tasks.update(registry, now_ms);
+        // A standby's time also steps when it first learns the agreed one.
+        if self.view.local.is_some() {
+            events.extend(step_ms.map(events::describe_time_step));
+        }
         events::compare_registries(&self.view.registry, registry, &mut events);
         events::compare_members(&self.status, &status, &mut events);
         events::compare_jobs(registry, &self.jobs, &jobs, &mut events);
@@ -228,6 +233,8 @@ impl Analyzer {
 pub(super) struct ProblemTracker {
     /// By position in `KINDS`, and key.
     tracked: BTreeMap<(Option<usize>, String), TrackedProblem>,
+    /// The time that the clock gave to this host's boot at the last analysis.
+    origin_ms: Option<i64>,
 }
 
 struct TrackedProblem {
@@ -237,6 +244,20 @@ struct TrackedProblem {
 }
 
 impl ProblemTracker {
+    /// Returns the clock's step since the last call, if any, and shifts the problems by it so that they keep their age.
+    pub(super) fn follow_clock(&mut self, origin_ms: i64) -> Option<i64> {
+        let step_ms = origin_ms - self.origin_ms.replace(origin_ms)?;
+        if step_ms.unsigned_abs() <= MAX_SKEW_MS {
+            return None;
+        }
+
+        for known in self.tracked.values_mut() {
+            known.first_seen_ms = known.first_seen_ms.saturating_add_signed(step_ms);
+            known.problem.since_ms = known.problem.since_ms.map(|ms| ms.saturating_add_signed(step_ms));
+        }
+        Some(step_ms)
+    }
+
     /// A master that `has_stepped_down` loses sight of problems, which does not resolve them.
     pub(super) fn update(&mut self, found: Vec<Problem>, now_ms: u64, has_stepped_down: bool) -> Vec<Event> {
         let mut before = take(&mut self.tracked);

@@ -186,6 +186,16 @@ fn compare_driver(
     }
 }
 
+pub(super) fn describe_time_step(step_ms: i64) -> Event {
+    let message = format!(
+        "The agreed time stepped {} by {}. After a step of over 30 s, job drivers exit with status 1 and restart, \
+         and their tasks keep running",
+        if step_ms > 0 { "forward" } else { "back" },
+        DurationStyle::Approximate.format_ms(step_ms.unsigned_abs())
+    );
+    Event::new("time_stepped", Warning, Subject::cluster(), &message)
+}
+
 /// A list that `before` lacks is new to this leader, and says nothing about what has changed.
 pub(super) fn compare_jobs(
     registry: &Registry,

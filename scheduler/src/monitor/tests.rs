@@ -152,6 +152,22 @@ fn many_lost_agents_make_one_problem_that_opens_after_its_delay() {
 }
 
 #[test]
+fn a_step_of_the_clock_does_not_change_the_age_of_a_problem() {
+    let registry = Registry { epoch: 2, ..with_agents(&["cpus:1"; 6]) };
+    let find = || detect::find_problems(inputs(&registry, 1_000));
+    let mut tracker = ProblemTracker::default();
+    assert_eq!(tracker.follow_clock(0), None);
+    assert!(tracker.update(find(), 1_000, false).is_empty());
+
+    assert_eq!(tracker.follow_clock(900_000), Some(900_000));
+    assert!(tracker.update(find(), 902_000, false).is_empty());
+    assert_eq!(tracker.update(find(), 904_000, false).len(), 1);
+
+    assert_eq!(tracker.follow_clock(0), Some(-900_000));
+    assert_eq!(tracker.update(Vec::new(), 9_000, false)[0].duration_ms, Some(8_000));
+}
+
+#[test]
 fn only_recent_successive_failures_are_a_crash_loop() {
     let find_problems = |runs: &[(u32, u32, &str)], now_ms| {
         let (mut registry, mut watcher) = (Registry::default(), TaskWatcher::default());

@@ -6,6 +6,7 @@ use tepui_proto::observation::Cause as FaultCause;
 use tepui_raft_store::{Election, ElectionKind, Health, Status, Timing};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::AgentId;
+use tepui_std_ext::clock::MAX_SKEW_MS;
 use tepui_std_ext::duration::DurationStyle;
 
 use crate::monitor::fault::{self, DOCTOR_COMMAND, HostFault};
@@ -26,16 +27,37 @@ pub(in crate::monitor) fn check_clocks(
     masters: &[(u64, i64)],
     agents: &[(AgentId, i64)],
 ) -> Vec<Problem> {
+    let describe = if is_step_pending(masters, status.members.len()) { describe_step } else { describe_skew };
     let cause = Some(FaultCause::Clock);
     let masters = masters.iter().filter_map(|(node_id, skew_ms)| {
         let fault = HostFault::at_address(&status.members.get(node_id)?.0.api_addr, cause);
-        Some(describe_skew(Subject::master(*node_id), fault, *skew_ms))
+        Some(describe(Subject::master(*node_id), fault, *skew_ms))
     });
     let agents = agents.iter().filter_map(|(id, skew_ms)| {
         let fault = HostFault::on_agent(registry, id.as_str(), cause);
-        Some(describe_skew(Subject::agent(registry.agents.get(id)?), fault, *skew_ms))
+        Some(describe(Subject::agent(registry.agents.get(id)?), fault, *skew_ms))
     });
     masters.chain(agents).collect()
+}
+
+/// Returns whether most of several masters have the same skew, so that the agreed time is about to follow them.
+fn is_step_pending(masters: &[(u64, i64)], members: usize) -> bool {
+    masters.iter().any(|(_, skew_ms)| {
+        let alike = masters.iter().filter(|(_, other_ms)| other_ms.abs_diff(*skew_ms) <= MAX_SKEW_MS).count();
+        alike > 1 && 2 * alike > members
+    })
+}
+
+fn describe_step(subject: Subject, fault: HostFault, skew_ms: i64) -> Problem {
+    let why = format!(
+        "the clock of {} is {} {} the agreed time. Most masters' clocks have stepped, and it follows them after 15 s",
+        fault.host,
+        DurationStyle::Approximate.format_ms(skew_ms.unsigned_abs()),
+        if skew_ms > 0 { "ahead of" } else { "behind" }
+    );
+    let remedy = "if the masters' clocks are right, wait. Otherwise synchronize them, such as with NTP";
+    let cause = Cause::reported(&why, remedy, DOCTOR_COMMAND);
+    Problem::new(problem::CLOCK_SKEW, subject, "differs from the agreed time", cause).caused_by(fault)
 }
 
 fn describe_skew(subject: Subject, fault: HostFault, skew_ms: i64) -> Problem {
@@ -109,4 +131,17 @@ fn advise_timers(health: &Health) -> String {
         wan.election_min_ms * factor,
         wan.election_max_ms * factor
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_step_pending;
+
+    #[test]
+    fn a_step_is_pending_only_if_most_masters_have_the_same_skew() {
+        assert!(is_step_pending(&[(1, -60_000), (2, -60_100)], 3));
+        assert!(!is_step_pending(&[(1, -60_000), (2, -60_100)], 5));
+        assert!(!is_step_pending(&[(1, -60_000), (2, 60_000)], 3));
+        assert!(!is_step_pending(&[(1, -60_000)], 1));
+    }
 }
