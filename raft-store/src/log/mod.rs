@@ -7,6 +7,7 @@
 
 mod disk;
 pub(crate) mod faults;
+mod file;
 mod guard;
 pub(crate) mod latency;
 mod memory;

@@ -10,7 +10,8 @@ use std::io;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::RwLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, RwLock};
 
 use redb::{
     Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata,
@@ -20,6 +21,7 @@ use tepui_std_ext::sync::{read_lock, write_lock};
 
 use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog};
 use super::faults::FaultInjector;
+use super::file::LogFile;
 use super::guard::GuardFile;
 use super::latency::LatencyTracker;
 use crate::codec::{self, CodecError, LogIdRecord};
@@ -51,6 +53,8 @@ pub(crate) struct RedbDisk {
     path: Option<PathBuf>,
     latency: LatencyTracker,
     faults: FaultInjector,
+    /// Shared with the file. Opening and closing do not wait.
+    waits_for_space: Arc<AtomicBool>,
 }
 
 /// Error from opening the database.
@@ -64,7 +68,12 @@ pub(crate) enum RedbOpenError {
 impl RedbDisk {
     /// Opens or creates the database at `path`. Reads the whole file to verify it.
     pub(crate) fn open(path: &Path) -> Result<RedbDisk, RedbOpenError> {
-        let mut disk = Self::open_with(|builder| builder.create(path))?;
+        let waits_for_space = Arc::new(AtomicBool::new(false));
+        let mut disk = Self::open_with(|builder| {
+            builder.create_with_backend(LogFile::open(path, Arc::clone(&waits_for_space))?)
+        })?;
+
+        disk.waits_for_space = waits_for_space;
         disk.path = Some(path.to_owned());
         Ok(disk)
     }
@@ -102,12 +111,14 @@ impl RedbDisk {
             path: None,
             latency: LatencyTracker::new(),
             faults: FaultInjector::default(),
+            waits_for_space: Arc::default(),
         })
     }
 
-    /// Records every later commit in the guard file as well.
+    /// Records every later commit in the guard file as well, and lets it wait for free space.
     pub(crate) fn with_guard(mut self, guard: GuardFile) -> RedbDisk {
         self.guard = Some(guard);
+        self.waits_for_space.store(true, Ordering::Relaxed);
         self
     }
 
@@ -345,6 +356,7 @@ impl LogDisk for RedbDisk {
     }
 
     fn close(&self) {
+        self.waits_for_space.store(false, Ordering::Relaxed);
         let taken = write_lock(&self.database).take();
         // Closing writes to the file, but a failure no longer matters.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(taken)));
