@@ -152,6 +152,8 @@ impl Analyzer {
         events::compare_jobs(registry, &self.jobs, &jobs, &mut events);
 
         let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
+        self.tasks.note_recoveries(inputs);
+
         let health = app.replica.health();
         let rows = members::list(&status, &health, masters::find_leader(app, &status));
         let clocks = &app.stats.clocks;
@@ -179,6 +181,11 @@ impl Analyzer {
         found.extend(self.clones.find_problems(&self.view.registry, registry, now_ms));
         found.extend(self.offers.find_problems(inputs));
         found.extend(self.limits.find_problems(app, inputs));
+
+        if let Some(stall) = members::check_commits(&rows) {
+            members::attribute_stalls(&mut found, &stall);
+            found.push(stall);
+        }
 
         let (dismissed, found): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|problem| problem.is_dismissed(registry));

@@ -44,9 +44,13 @@ impl ApiPorts {
         self.0 = closed.into_iter().map(|node_id| (node_id, count(node_id))).collect();
     }
 
+    pub(super) fn is_closed(&self, node_id: u64) -> bool {
+        self.0.get(&node_id).is_some_and(|failures| *failures >= MIN_FAILURES)
+    }
+
     pub(super) fn find_problems(&self, status: &Status) -> Vec<Problem> {
-        let closed = self.0.iter().filter(|(_, failures)| **failures >= MIN_FAILURES);
-        let problems = closed.filter_map(|(node_id, _)| {
+        let closed = self.0.keys().filter(|node_id| self.is_closed(**node_id));
+        let problems = closed.filter_map(|node_id| {
             let address = &status.members.get(node_id)?.0.api_addr;
             let why =
                 format!("it runs, but its API port accepts no connection from master {}", status.node_id);

@@ -71,6 +71,16 @@ fn only_a_stopped_master_is_to_be_started() {
 }
 
 #[test]
+fn stalled_disks_stop_commits_only_on_a_majority() {
+    let mut health = Health::default();
+    for (node_id, expected) in [(2, ""), (3, "master_impaired m2 disk")] {
+        health.members.entry(node_id).or_default().fault = Some(Fault::DiskStalled);
+        let problem = members::check_commits(&members::list(&three_masters(), &health, Some(1)));
+        assert_eq!(summarize(problem.as_slice()), expected);
+    }
+}
+
+#[test]
 fn both_ends_of_a_broken_link_are_named() {
     let mut health = Health::default();
     health.members.entry(1).or_default().unreachable.insert(2);

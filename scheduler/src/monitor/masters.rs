@@ -79,9 +79,12 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
             status.node_id
         ),
     };
+
+    let peers: Vec<_> = status.members.values().map(|(peer, _)| peer.peer_addr.as_str()).collect();
+    let ports = if peers.is_empty() { String::new() } else { format!(": {}", peers.join(", ")) };
     let remedy =
-        "Fix the problems of the masters, so that a majority runs and reaches each other's peer ports.";
-    let cause = Cause::new(&why, remedy, "tepui raft status");
+        format!("Check that a majority of the masters runs and reaches each other's peer ports{ports}");
+    let cause = Cause::reported(&why, &remedy, "tepui raft status");
 
     let problem = Problem::new(problem::NO_LEADER, Subject::cluster(), "", cause);
     let since_ms = lock(&app.stats.monitor.contact).last_ms.unwrap_or(app.info.started_wall_ms);

@@ -9,6 +9,7 @@ use tepui_proto::observation::Cause as FaultCause;
 use tepui_raft_store::{self as raft, Fault, Health, MemberHealth, Status};
 use tepui_std_ext::duration::DurationStyle;
 
+use super::api_ports::ApiPorts;
 use super::fault::{self, HostFault};
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
@@ -110,12 +111,58 @@ pub(super) fn check(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
     let tally = format!("{up} of {voters} masters are up{risk}");
 
     let problems = rows.iter().filter_map(|row| match (find_impairment(&row.health), row.state) {
-        (Some((fault, cause)), _) => Some(row.describe_impairment(rows, fault, cause, now_ms)),
+        (Some((fault, cause)), _) => Some(row.describe_impairment(rows, fault, cause, &tally, now_ms)),
         (None, Down | Unreachable) => Some(row.describe_silence(&tally, now_ms)),
         (None, Lagging) => Some(row.describe_lag()),
         _ => None,
     });
     problems.collect()
+}
+
+/// Reports a leader that has no majority without the standbys whose disks have stalled.
+pub(super) fn check_commits(rows: &[MasterRow]) -> Option<Problem> {
+    use MemberState::{Down, Impaired, Leader, Unreachable};
+
+    let voters: Vec<_> = rows.iter().filter(|row| row.voter).collect();
+    let absent = voters.iter().filter(|row| matches!(row.state, Down | Unreachable)).count();
+    let stalled =
+        voters.iter().filter(|row| row.state == Impaired && row.health.fault == Some(Fault::DiskStalled));
+    let stalled: Vec<_> = stalled.map(|row| row.api.as_str()).collect();
+
+    let first = stalled.first()?;
+    let has_majority = (absent + stalled.len()) * 2 < voters.len();
+    if has_majority || voters.iter().all(|row| row.state != Leader) {
+        return None;
+    }
+
+    let why = format!(
+        "a commit needs a majority of the masters, and waits for the disk of {}",
+        stalled.join(" or ")
+    );
+    let problem =
+        Problem::new(problem::MASTER_IMPAIRED, Subject::cluster(), "", fault::advise(&why, FaultCause::Disk));
+    let problem = Problem { what: "The masters cannot commit".to_owned(), ..problem };
+    Some(problem.caused_by(HostFault::at_address(first, Some(FaultCause::Disk))))
+}
+
+/// Gives stalled streams the cause of `commit_stall`. To a driver, a commit that hangs looks like a faulty link.
+pub(super) fn attribute_stalls(problems: &mut [Problem], commit_stall: &Problem) {
+    for found in problems {
+        let blames_link = found.fault.as_ref().is_some_and(|fault| fault.cause == Some(FaultCause::Link));
+        if blames_link && found.kind.name == problem::STREAM_STALLED.name {
+            found.cause.clone_from(&commit_stall.cause);
+            found.fault.clone_from(&commit_stall.fault);
+        }
+    }
+}
+
+/// Marks the standbys whose API port is closed, which Raft's probes do not notice.
+pub(super) fn mark_closed_ports(rows: &mut [MasterRow], ports: &ApiPorts) {
+    for row in rows {
+        if row.state == MemberState::Standby && ports.is_closed(row.node_id) {
+            row.state = MemberState::Impaired;
+        }
+    }
 }
 
 /// Reports the disks that only the probes show to be full or slow, such as a separate one for checkpoints.
@@ -137,7 +184,15 @@ pub(super) fn check_other_disks(rows: &[MasterRow], known: &[Problem]) -> Vec<Pr
 }
 
 impl MasterRow {
-    fn describe_impairment(&self, rows: &[Self], fault: Fault, cause: FaultCause, now_ms: u64) -> Problem {
+    fn describe_impairment(
+        &self,
+        rows: &[Self],
+        fault: Fault,
+        cause: FaultCause,
+        tally: &str,
+        now_ms: u64,
+    ) -> Problem {
+        let has_exited = fault == Fault::DiskFailed && !self.health.responds;
         let kind = if cause == FaultCause::Disk { problem::MASTER_DISK } else { problem::MASTER_IMPAIRED };
 
         // Either end of a single broken link may be at fault.
@@ -145,12 +200,14 @@ impl MasterRow {
         let other_ends: Vec<_> = other_ends.map(|other| other.api.as_str()).collect();
         let why = if fault == Fault::Partitioned && !other_ends.is_empty() {
             format!("its link to {} is down", other_ends.join(" and "))
+        } else if has_exited {
+            format!("{fault}, so it has exited. The disk may be full. {tally}")
         } else {
             fault.to_string()
         };
 
         let mut advice = fault::advise(&why, cause);
-        if fault == Fault::DiskFailed && !self.health.responds {
+        if has_exited {
             advice.remedy += " Then start the master again.";
         }
 
@@ -177,8 +234,14 @@ impl MasterRow {
         };
 
         let silence_ms = self.heard_ms_ago.unwrap_or(self.health.fault_age.as_millis() as u64);
-        let why =
-            format!("it has not responded for {}. {tally}", DurationStyle::Approximate.format_ms(silence_ms));
+        let why = match silence_ms {
+            0 => format!("it does not respond. {tally}"),
+            _ => format!(
+                "it has not responded for {}. {tally}",
+                DurationStyle::Approximate.format_ms(silence_ms)
+            ),
+        };
+
         let cause = Cause::new(&why, remedy, STATUS_COMMAND);
         Problem::new(
             problem::MASTER_DOWN,

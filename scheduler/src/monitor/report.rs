@@ -54,7 +54,9 @@ impl<'a> Report<'a> {
         let status = self.app.replica.status();
 
         let leader = masters::find_leader(app, &status);
-        let rows = members::list(&status, &app.replica.health(), leader);
+        let mut rows = members::list(&status, &app.replica.health(), leader);
+        members::mark_closed_ports(&mut rows, &lock(&app.stats.monitor.api_ports));
+
         let (problems, omitted) = self.list_problems(self.find_doubt(&status).as_ref(), filter);
 
         json!({

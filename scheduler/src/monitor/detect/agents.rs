@@ -123,7 +123,7 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
 
     let why = format!("{why}. This affects {}", format_count(tasks.sum::<usize>(), "task"));
     let mut remedy =
-        "Check the host, the agent's service and its link, and that its work directory is mounted."
+        "Check the host, the agent's service, link and name server, and that its work directory is mounted."
             .to_owned();
     // Many agents are lost together through the network, with their data intact.
     if group.len() == 1 && first.unreachable_ms.is_some() {

@@ -25,6 +25,8 @@ use crate::view::tasks::EncodedTask;
 
 const MAX_UNHEALTHY_TASKS: usize = 10_000;
 const MAX_GROUPS: usize = 1_000;
+/// For this long after a failure, the state of its job may date from before it.
+const MAX_JOB_DELAY_MS: u64 = 30_000;
 /// Maximum number of one framework's failed tasks, and of its killed ones, that one analysis decodes.
 const MAX_DECODED_TASKS: usize = 100;
 
@@ -51,6 +53,8 @@ struct FailureStreak {
     first_ms: u64,
     previous_ms: u64,
     last_ms: u64,
+    /// Its job has been complete since, so a later shortfall has another cause.
+    has_recovered: bool,
 }
 
 #[derive(Default)]
@@ -137,6 +141,7 @@ impl TaskWatcher {
             first_ms: last_ms,
             previous_ms: last_ms,
             last_ms,
+            has_recovered: false,
         };
         match self.streaks.get(&key) {
             // It ran beside the last one, so it was not its restart.
@@ -156,6 +161,20 @@ impl TaskWatcher {
 
         self.streaks.insert(key, streak);
         Some(event.at(last_ms))
+    }
+
+    /// Notes the failures whose jobs have all their instances again.
+    pub(in crate::monitor) fn note_recoveries(&mut self, inputs: Inputs<'_>) {
+        for streak in self.streaks.values_mut() {
+            if streak.has_recovered || inputs.now_ms.saturating_sub(streak.last_ms) < MAX_JOB_DELAY_MS {
+                continue;
+            }
+
+            let subject = group_subject(inputs.registry, &streak.last);
+            let list = subject.object.parent.as_ref().and_then(|driver| inputs.jobs.get(driver));
+            let job = list.filter(|list| list.error.is_none()).and_then(|list| list.find(&subject.object.id));
+            streak.has_recovered = job.is_some_and(|job| job.counts.updated >= job.counts.desired);
+        }
     }
 
     pub(in crate::monitor) fn find_problems(&self, inputs: Inputs<'_>) -> Vec<Problem> {
@@ -250,7 +269,7 @@ fn is_job_affected(job: &JobSummary, streak: &FailureStreak, is_loop: bool) -> b
         _ if job.kind != "service" => is_loop,
         _ if version != Some(job.version) || job.counts.desired == 0 => false,
         // Its successor reports nothing during its grace period, but is not healthy either.
-        _ if was_unhealthy => job.counts.updated < job.counts.desired,
+        _ if was_unhealthy => !streak.has_recovered && job.counts.updated < job.counts.desired,
         _ => is_loop,
     }
 }
