@@ -247,6 +247,13 @@ impl HealthTable {
             }
             None => self.build_report(),
         };
+
+        // A peer that has started without a name server responds, but can call nobody.
+        let unresolved = report.link_faults.values().filter(|fault| **fault == Fault::Unresolved);
+        if id != self.local.me && report.reached.is_empty() && unresolved.count() > 1 {
+            member.fault = Some(Fault::Unresolved);
+        }
+
         member.disk_stall = report.disk.stall;
         member.unreachable = report.link_faults.into_keys().collect();
 
@@ -381,5 +388,25 @@ impl HealthTable {
 
     fn list_reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
         self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.report(self.now)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_that_resolves_no_name_is_at_fault() {
+        for (names, expected) in [(vec![1], None), (vec![1, 3], Some(Fault::Unresolved))] {
+            let mut table = HealthTable::default();
+            table.update(
+                Duration::ZERO,
+                LocalSample { me: 1, members: (1..=3).collect(), ..LocalSample::default() },
+            );
+
+            let link_faults = names.into_iter().map(|id| (id, Fault::Unresolved)).collect();
+            table.record_report(2, HealthReport { link_faults, ..HealthReport::default() });
+            assert_eq!(table.describe_member(2).fault, expected);
+        }
     }
 }

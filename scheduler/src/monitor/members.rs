@@ -200,6 +200,8 @@ impl MasterRow {
         let other_ends: Vec<_> = other_ends.map(|other| other.api.as_str()).collect();
         let why = if fault == Fault::Partitioned && !other_ends.is_empty() {
             format!("its link to {} is down", other_ends.join(" and "))
+        } else if fault == Fault::Unresolved && self.health.unreachable.len() > 1 {
+            "names do not resolve on its host, so it cannot call the other masters".to_owned()
         } else if has_exited {
             format!("{fault}, so it has exited. The disk may be full. {tally}")
         } else {
