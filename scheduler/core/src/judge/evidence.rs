@@ -12,6 +12,8 @@ const MIN_WAIT_MS: u64 = 3_000;
 /// The leader must itself have watched a wait for this long, so that one late report proves nothing, and the panel has
 /// time to run into the same fault.
 const MIN_WATCH_MS: u64 = 1_500;
+/// The longest time for which a wait may outlast the leader's own delay, as backoffs end and backlogs drain.
+const MAX_CATCH_UP_MS: u64 = 10_000;
 const REPORT_LIFETIME_MS: u64 = 3_000;
 /// An older report may predate the fault, so it vouches for nothing.
 const MAX_VOUCHING_AGE_MS: u64 = 1_000;
@@ -98,7 +100,10 @@ impl Evidence {
     /// Returns the report's wait for a subject if it is long enough for a verdict.
     pub(super) fn find_lasting(&self, report: &Report, subject: &Subject) -> Option<ReportedWait> {
         let wait = report.waits.get(subject)?;
-        let is_excused = *subject == Subject::Leader && report.at_ms < self.leader_busy_ms + MIN_WAIT_MS;
+        let outage_ms = self.leader_busy_ms.saturating_sub(wait.first_seen_ms);
+        let catch_up_ms = (outage_ms / 2).clamp(MIN_WAIT_MS, MAX_CATCH_UP_MS);
+
+        let is_excused = *subject == Subject::Leader && report.at_ms < self.leader_busy_ms + catch_up_ms;
         let is_long = wait.waited_ms >= MIN_WAIT_MS && report.at_ms >= wait.first_seen_ms + MIN_WATCH_MS;
         (!is_excused && (is_long || mutant!("judge-short-waits-count"))).then_some(*wait)
     }

@@ -350,8 +350,15 @@ fn a_slow_commit_is_not_the_drivers_fault() {
     hosts.fixture.harness.operator(OperatorCall::StateCas(write), Some(&hosts.launched.token));
 
     hosts.driver_waits = vec![Subject::Leader];
-    hosts.run(8_000);
+    hosts.run(25_000);
     assert!(hosts.verdicts().is_empty());
+
+    hosts.fixture.harness.commit();
+    hosts.run(9_000);
+    assert_eq!(hosts.generation(), 1, "it may still be catching up");
+
+    hosts.run(2_000);
+    assert_eq!(hosts.generation(), 2);
 }
 
 #[test]
