@@ -1,6 +1,6 @@
 //! The agent's advertised address, and the diagnosis of addresses that cannot work.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use tepui_proto::address;
 
@@ -13,10 +13,11 @@ pub(crate) fn advertised_ip(config: &Config) -> IpAddr {
         return config.ip;
     }
 
+    let master = config.masters.first().map_or("", String::as_str);
     let route = |from: IpAddr| {
         let socket = UdpSocket::bind((from, 0))?;
         // Sends nothing; it only selects a route.
-        socket.connect(config.masters.first().map_or("", String::as_str))?;
+        socket.connect(master).or_else(|_| socket.connect(list_last_addresses(master).as_slice()))?;
         socket.local_addr()
     };
 
@@ -25,6 +26,13 @@ pub(crate) fn advertised_ip(config: &Config) -> IpAddr {
         found => found,
     };
     found.map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
+}
+
+/// Lists the stored addresses of a master's name, with an arbitrary port.
+fn list_last_addresses(master: &str) -> Vec<SocketAddr> {
+    let known_hosts = tepui_tls::resolver::export([master]);
+    let ips = known_hosts.split(',').filter_map(|pair| pair.split_once('=')?.1.parse::<IpAddr>().ok());
+    ips.map(|ip| SocketAddr::new(ip, 1)).collect()
 }
 
 /// Warns about each unusable master address. Fails if none is left, including the `stored` ones.

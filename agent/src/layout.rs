@@ -9,6 +9,7 @@
 //!     journal  journal.copy           the checkpoint, and the copy from which it is repaired
 //!     mounted_volumes/<role>/<id>     marks a volume that has been seen on a file system of its own
 //!     dns_zone  dns_address           the last known DNS names; the DNS server's address
+//!     known_hosts                     the last IP addresses of the masters' names
 //!     containers/<container>/         runtime directory shared with the shim: spec, lock, started, kill, exit, next
 //!   security/state.json               the masters' policy, the agent's keys and its certificate
 //!   slaves/<agent>/frameworks/<framework>/executors/<executor>/runs/
@@ -45,6 +46,7 @@ const FORMAT_VERSION: u32 = 1;
 /// Paths in the work directory that are read before it is opened.
 pub(crate) const JOURNAL_PATH: &str = "meta/journal";
 pub(crate) const FOREIGN_DISK_PATH: &str = "meta/foreign_disk";
+pub(crate) const KNOWN_HOSTS_PATH: &str = "meta/known_hosts";
 
 /// How long to wait for the lock. A child that the previous agent had just forked holds it until exec, which takes only
 /// a moment.

@@ -35,7 +35,7 @@ use crate::fetcher::cache::FetcherCache;
 use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full};
-use crate::master_link::{MasterLink, merge_addresses};
+use crate::master_link::{MasterLink, load_known_hosts, merge_addresses};
 use crate::runtime::{AgentStats, EventLoop, EventLoopParts, FileRuntime, LoopHandle, LoopReceivers};
 use crate::secrets::SecretResolver;
 use crate::security::Security;
@@ -70,6 +70,7 @@ impl Server {
 
     async fn open(config: Config) -> Result<Self, Error> {
         fail_point::validate()?;
+        load_known_hosts(&config.work_dir.join(crate::layout::KNOWN_HOSTS_PATH));
         let foreign_disk_mb = resources::find_foreign_disk_mb(&config.work_dir)?;
         let resources = offered_resources(&config, foreign_disk_mb)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;

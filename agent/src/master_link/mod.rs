@@ -12,8 +12,10 @@ mod candidates;
 mod checks;
 mod detector;
 mod error;
+mod known_hosts;
 mod session;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
@@ -27,8 +29,10 @@ pub(crate) use self::candidates::{address_of, prefer_reachable};
 pub(crate) use self::checks::PADDING_HEADER;
 use self::checks::{CheckSignals, LinkChecks};
 use self::detector::{Leader, LeaderDetector, LeaderView};
+pub(crate) use self::known_hosts::load_known_hosts;
 use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
+use crate::layout::KNOWN_HOSTS_PATH;
 use crate::runtime::{AgentStats, LoopHandle};
 use crate::security::Security;
 use crate::{Error, Secret};
@@ -43,6 +47,7 @@ pub(crate) struct MasterLink {
     /// Master addresses as last reported by a master.
     reported: watch::Receiver<Vec<String>>,
     candidates: MasterCandidates,
+    known_hosts: PathBuf,
     secret: Option<Secret>,
     timers: Timers,
     handle: LoopHandle,
@@ -75,6 +80,7 @@ impl MasterLink {
             configured: config.masters.clone(),
             reported,
             candidates,
+            known_hosts: config.work_dir.join(KNOWN_HOSTS_PATH),
             secret: config.secret.clone(),
             timers: config.timers.clone(),
             handle,
@@ -94,7 +100,9 @@ impl MasterLink {
         }
 
         let (addresses, list) = watch::channel(merge_addresses(&self.configured, &self.reported.borrow()));
-        let (detector, view) = LeaderDetector::new(client, list);
+        let (detector, view) = LeaderDetector::new(client, list.clone());
+        let store_addresses =
+            Box::pin(known_hosts::store_changes(self.known_hosts.clone(), list, view.clone()));
 
         let mut reported = self.reported.clone();
         let configured = self.configured.clone();
@@ -127,6 +135,7 @@ impl MasterLink {
             () = checks.run() => {}
             () = detector.run(stop.clone()) => {}
             () = follow => {}
+            () = store_addresses => {}
             () = reconnect => {}
             () = self.maintain(view, stop) => {}
         }
