@@ -608,6 +608,7 @@ fn identity(info: &ProcessInfo) -> MasterIdentity {
         node_id: info.node_id,
         hostname: info.hostname.clone(),
         ip: info.ip.clone(),
+        advertised_ip: None,
         port: info.port,
         version: MESOS_VERSION.to_owned(),
         cluster_id: String::new(),

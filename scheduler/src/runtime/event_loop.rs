@@ -29,6 +29,7 @@ use crate::runtime::applied_state::AppliedState;
 use crate::runtime::commit::{self, PendingCommit};
 use crate::runtime::effects::{EffectRunner, FailedProposal};
 use crate::runtime::handle::{Message, OpenedStream};
+use crate::runtime::own_host;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::ConnectionId;
@@ -116,6 +117,8 @@ fn count_for_turn(messages: &[Message]) -> usize {
 
 impl EventLoop {
     pub(crate) fn new(parts: Parts) -> EventLoop {
+        own_host::prefetch(&parts.identity);
+
         let follow_at = Some(Instant::now());
         EventLoop {
             parts,
@@ -217,6 +220,7 @@ impl EventLoop {
             master_id: uuid::Uuid::new_v4().to_string(),
             cluster_id: self.parts.replica.cluster_id().unwrap_or_default(),
             term: lead.term,
+            advertised_ip: own_host::find_advertised_ip(&self.parts.identity),
             ..self.parts.identity.clone()
         };
         let registry = self.parts.applied_state.begin_session(&identity.master_id);

@@ -12,6 +12,7 @@ pub(crate) mod events;
 pub(crate) mod handle;
 pub(crate) mod launch_gate;
 pub(crate) mod operator_events;
+pub(crate) mod own_host;
 pub(crate) mod read_view;
 pub(crate) mod register_waiters;
 pub(crate) mod registrar;

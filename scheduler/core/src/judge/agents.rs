@@ -210,7 +210,10 @@ fn judge_own_waits(
     if round.is_leader_cut_off {
         return None;
     }
-    if panel.are_others_better(round, agent, &Subject::Leader, wait.waited_ms) {
+
+    // On the leader's own machine, no link is involved.
+    let is_remote = round.cluster.host_of(agent) != Some(round.cluster.leader_host());
+    if is_remote && panel.are_others_better(round, agent, &Subject::Leader, wait.waited_ms) {
         return Some(wait);
     }
     round.conclude(Finding::Overload { agent: agent.clone() }, wait, Action::Report);

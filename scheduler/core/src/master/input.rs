@@ -36,6 +36,8 @@ pub struct MasterIdentity {
     pub hostname: String,
     /// IP address in text form.
     pub ip: String,
+    /// The address of `hostname`, if `ip` is a wildcard. It identifies the agents on this machine.
+    pub advertised_ip: Option<String>,
     pub port: u16,
     /// A three-part version number, which Mesos clients compare.
     pub version: String,

@@ -58,7 +58,7 @@ impl Master {
                 let _ = self.acknowledge(&agent_id, &task, uuid);
             }
             Request::RecordLiveHost { agent_id } => {
-                self.failure_detector.record_call(&agent_id);
+                self.record_host_call(&agent_id);
                 self.start_failure_detector();
             }
             Request::RecordObservation { name, generation, observation } => {

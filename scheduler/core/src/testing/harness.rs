@@ -150,6 +150,7 @@ impl Harness {
             node_id: u64::from(self.leaderships),
             hostname: "master.example".to_owned(),
             ip: "10.0.0.1".to_owned(),
+            advertised_ip: None,
             port: 5050,
             version: "1.11.0".to_owned(),
             cluster_id: "cluster".to_owned(),

@@ -270,6 +270,7 @@ impl World {
             node_id: self.nodes[node].node_id(),
             hostname: format!("master{node}"),
             ip: format!("10.0.0.{}", node + 1),
+            advertised_ip: None,
             port: 5050,
             version: "1.11.0".to_owned(),
             cluster_id: "simulated".to_owned(),

@@ -6,9 +6,19 @@ use tepui_proto::tepui::agent_link::{Event, event};
 
 use crate::ids::AgentId;
 use crate::master::core::Master;
+use crate::master::drivers::relocation::host_at;
 use crate::master::effect::{LocalChange, LogLevel};
 
 impl Master {
+    pub(super) fn leader_host(&self) -> &str {
+        host_at(self.identity.advertised_ip.as_deref().unwrap_or(&self.identity.ip))
+    }
+
+    /// Returns a name that all agents of one machine share.
+    pub(super) fn find_agent_host(&self, id: &AgentId) -> Option<&str> {
+        self.registry.agents.get(id).map(|record| host_at(&record.ip))
+    }
+
     /// Returns whether the agent is registered, and neither silent nor isolated.
     pub(super) fn is_agent_responsive(&self, id: &AgentId) -> bool {
         let session = self.agents.get(id);
@@ -32,7 +42,7 @@ impl Master {
 
     /// Records a call of an agent. Unless the judge has isolated it, that ends every suspicion.
     pub(super) fn clear_suspicion(&mut self, id: &AgentId) {
-        self.failure_detector.record_call(id);
+        self.record_host_call(id);
         self.record_agent_heard(id);
         if self.judge.is_isolated(id) {
             self.judge.record_heard(self.now.cluster_ms, id);

@@ -189,11 +189,11 @@ impl Cluster for ClusterFacts<'_> {
     }
 
     fn leader_host(&self) -> &str {
-        relocation::host_at(&self.0.identity.ip)
+        self.0.leader_host()
     }
 
     fn host_of(&self, agent: &AgentId) -> Option<&str> {
-        self.0.registry.agents.get(agent).map(|record| relocation::host_at(&record.ip))
+        self.0.find_agent_host(agent)
     }
 
     fn count_reachable_agents(&self) -> usize {

@@ -144,7 +144,7 @@ impl Master {
     /// Makes `session` the agent's only session.
     pub(super) fn open_agent_session(&mut self, id: &AgentId, session: AgentSession) {
         self.connections.insert(session.connection, Peer::Agent(id.clone()));
-        self.failure_detector.record_call(id);
+        self.record_host_call(id);
         self.record_agent_heard(id);
 
         if let Some(old) = self.agents.insert(id.clone(), session) {

@@ -34,13 +34,14 @@ pub(crate) struct FailureDetector {
     shared_hosts: BTreeSet<AgentId>,
     /// Whether any host has called since the last round.
     has_heard_any: bool,
+    /// Whether one of those calls came from another machine than the leader's.
+    has_heard_remote: bool,
     /// Witnesses rotate, because they may have failed too.
     last_witness: Option<AgentId>,
 }
 
 impl FailureDetector {
-    /// Records a call from an agent, or from a fenced driver on it.
-    pub(crate) fn record_call(&mut self, agent: &AgentId) {
+    fn record_call(&mut self, agent: &AgentId) {
         self.has_heard_any = true;
         if let Some(rounds) = self.silent_rounds.get_mut(agent) {
             *rounds = 0;
@@ -75,6 +76,14 @@ impl FailureDetector {
 }
 
 impl Master {
+    /// Records a call from an agent, or from a fenced driver on it.
+    pub(crate) fn record_host_call(&mut self, agent: &AgentId) {
+        self.failure_detector.record_call(agent);
+        if !self.failure_detector.has_heard_remote {
+            self.failure_detector.has_heard_remote = self.find_agent_host(agent) != Some(self.leader_host());
+        }
+    }
+
     /// Starts the rounds unless they are running. They stop when no fenced driver is left.
     pub(crate) fn start_failure_detector(&mut self) {
         if !self.failure_detector.is_armed && self.config.suspicion_timeout_ms > 0 {
@@ -100,6 +109,11 @@ impl Master {
             // Hosts are still finding this leader.
             self.failure_detector.silent_rounds.clear();
         }
+
+        let has_heard_remote = std::mem::take(&mut self.failure_detector.has_heard_remote);
+        if !has_heard_remote && self.failure_detector.has_heard_any && self.needs_remote_witness() {
+            self.failure_detector.has_heard_any = false;
+        }
         self.failure_detector.count_round(hosts);
 
         self.ping_silent_hosts();
@@ -112,6 +126,21 @@ impl Master {
         let interval_ms = self.config.suspicion_timeout_ms.div_ceil(ROUNDS_PER_TIMEOUT);
         self.failure_detector.is_armed = true;
         self.timers.arm(self.now.cluster_ms.saturating_add(interval_ms), Timer::Suspicion);
+    }
+
+    /// Calls from the leader's own machine also pass a closed port. They suffice only if no other master could take
+    /// over, or if no second machine could be a witness for a silent one.
+    fn needs_remote_witness(&self) -> bool {
+        if self.reregistrations.masters.len() < 2 {
+            return false;
+        }
+
+        let connected = self.reregistrations.connected.iter();
+        let trusted = connected.filter(|id| self.agents.get(*id).is_some_and(|session| !session.is_suspect));
+        let hosts = trusted.filter_map(|id| self.find_agent_host(id));
+        let mut remote = hosts.filter(|host| *host != self.leader_host());
+        let first = remote.next();
+        remote.any(|host| Some(host) != first)
     }
 
     fn ping_silent_hosts(&mut self) {

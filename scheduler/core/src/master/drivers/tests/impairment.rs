@@ -337,6 +337,16 @@ fn a_leader_for_which_most_agents_wait_gives_way_and_isolates_none() {
 }
 
 #[test]
+fn a_wait_for_the_leader_isolates_no_agent_on_the_leaders_host() {
+    for (ip, is_isolated) in [("10.0.0.1", false), ("10.0.1.3", true)] {
+        let mut hosts = Hosts::new(&["10.0.1.1", "10.0.1.2", ip], "cpus:4;mem:1024");
+        hosts.agent_waits = vec![(2, Subject::Leader)];
+        hosts.run(5_000);
+        assert_eq!(hosts.is_silent(2), is_isolated);
+    }
+}
+
+#[test]
 fn a_slow_commit_is_not_the_drivers_fault() {
     let mut hosts = Hosts::three();
     hosts.fixture.harness.hold();

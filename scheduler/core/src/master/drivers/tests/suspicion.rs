@@ -128,6 +128,27 @@ fn a_leader_that_stalls_or_hears_no_host_suspects_none() {
 }
 
 #[test]
+fn the_leaders_own_host_is_a_witness_only_without_another_host_or_master() {
+    for (masters, has_third_host, does_third_respond, is_replaced) in
+        [(3, true, false, false), (3, true, true, true), (3, false, false, true), (1, true, false, true)]
+    {
+        // Both agents of the fixture share one machine, which falls silent.
+        let TwoHosts { mut fixture, .. } = TwoHosts::new();
+        let local = fixture.harness.agent_at("10.0.0.1", "cpus:64;mem:8192");
+        let third = has_third_host.then(|| fixture.harness.agent_at("10.0.0.3", "cpus:64;mem:8192"));
+        let addresses = (1..=masters).map(|node| format!("10.0.0.{node}:5050")).collect();
+        fixture.harness.input(Input::Masters(addresses));
+
+        let mut responding = vec![&local];
+        if does_third_respond {
+            responding.extend(third.as_ref());
+        }
+        run(&mut fixture, &responding, if is_replaced { DETECTION_MS } else { 7_000 });
+        assert_eq!(fixture.state() != DriverState::DriverRunning, is_replaced);
+    }
+}
+
+#[test]
 fn a_framework_can_raise_the_longest_lease_that_allows_suspicion() {
     let count_successors = |lease_ms, limit: &str| {
         let key = Some("tepui.fenced_max_lease_ms".to_owned());
