@@ -236,7 +236,11 @@ fn find_cut_off_agents(round: &Round<'_, impl Cluster>) -> BTreeMap<AgentId, Rep
         }
     }
 
-    let reaches = |from: &AgentId, to: &AgentId| evidence.reaches(round.now_ms, from, &to_subject(to));
+    let reaches = |from: &AgentId, to: &AgentId| {
+        let subject = to_subject(to);
+        evidence.reaches(round.now_ms, from, &subject)
+            && !evidence.has_just_recovered(round.now_ms, from, &subject)
+    };
     let are_linked = |one: &AgentId, other: &AgentId| {
         !round.share_host(one, other) && reaches(one, other) && reaches(other, one)
     };

@@ -17,6 +17,8 @@ const MAX_CATCH_UP_MS: u64 = 10_000;
 const REPORT_LIFETIME_MS: u64 = 3_000;
 /// An older report may predate the fault, so it vouches for nothing.
 const MAX_VOUCHING_AGE_MS: u64 = 1_000;
+/// When a fault of all paths ends, their probes succeed within this time of each other.
+const RECOVERY_SPREAD_MS: u64 = 2_000;
 /// For how long an agent's longest wait for its disk is remembered.
 const DISK_MEMORY_MS: u64 = 30_000;
 /// An agent reports slow syncs only after they have lasted this long.
@@ -40,6 +42,8 @@ pub(super) struct Report {
     pub(super) waits: BTreeMap<Subject, ReportedWait>,
     pub(super) reached: BTreeSet<Subject>,
     crawling_since_ms: Option<u64>,
+    /// The latest subjects that were reached after a wait, and when.
+    recovered: Vec<(Subject, u64)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -116,6 +120,12 @@ impl Evidence {
         })
     }
 
+    /// Returns whether the agent's wait for the subject has only just ended, so that similar waits may be about to.
+    pub(super) fn has_just_recovered(&self, now_ms: u64, agent: &AgentId, subject: &Subject) -> bool {
+        let Some(report) = self.agents.get(agent) else { return false };
+        report.recovered.iter().any(|(known, at_ms)| known == subject && now_ms < at_ms + RECOVERY_SPREAD_MS)
+    }
+
     pub(super) fn waits_for_agent(&self, observer: &AgentId, peer: &AgentId) -> bool {
         self.agents.get(observer).is_some_and(|report| report.waits.contains_key(&to_subject(peer)))
     }
@@ -148,6 +158,12 @@ impl Report {
 
         self.reached =
             observation.reached.iter().take(MAX_TARGETS).filter_map(Subject::from_target).collect();
+
+        for subject in earlier.into_keys().filter(|subject| self.reached.contains(subject)) {
+            self.recovered.insert(0, (subject, now_ms));
+        }
+        self.recovered.truncate(MAX_TARGETS);
+
         self.crawling_since_ms = observation.slow_sync_ms.map(|_| self.crawling_since_ms.unwrap_or(now_ms));
         self.at_ms = now_ms;
     }

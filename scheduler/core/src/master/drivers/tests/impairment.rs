@@ -209,6 +209,35 @@ fn an_agent_whose_reports_are_lost_is_judged_by_the_witnesses_unless_it_is_pause
 }
 
 #[test]
+fn the_last_agent_to_recover_from_a_fault_of_all_paths_gets_time_to_do_so() {
+    let mut hosts = Hosts::three();
+    let subjects: Vec<_> = hosts.agents.iter().map(|agent| Subject::Agent(agent.id.to_string())).collect();
+    let agents = std::mem::take(&mut hosts.agents);
+    hosts.driver_waits = vec![subjects[2].clone()];
+
+    for (steps, are_witnesses_linked, is_isolated) in [(14, false, false), (6, true, false), (6, true, true)]
+    {
+        for _ in 0..steps {
+            hosts.run(STEP_MS);
+            for (witness, other) in [(0, 1), (1, 0)] {
+                let mut observation = hosts.observe(&subjects[2..]);
+                if are_witnesses_linked {
+                    observation.reached.push(subjects[other].to_target());
+                } else {
+                    observation.waits.push(subjects[other].to_wait(Cause::Port, hosts.waited_ms));
+                }
+
+                let observer = Observer::Agent(agents[witness].id.clone());
+                hosts.fixture.harness.input(Input::Observed { observer, observation });
+                hosts.fixture.harness.pong(&agents[witness]);
+            }
+            hosts.fixture.harness.pong(&agents[2]);
+        }
+        assert_eq!(hosts.fixture.harness.registry.is_agent_silent(&agents[2].id), is_isolated);
+    }
+}
+
+#[test]
 fn a_firewall_between_all_agents_does_not_outlast_the_repair_of_a_disk() {
     let mut hosts = Hosts::three();
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
