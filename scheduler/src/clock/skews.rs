@@ -1,6 +1,6 @@
 //! Table of clock skews: how many milliseconds each host's clock is ahead of the agreed time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
@@ -15,6 +15,8 @@ use super::agreement::{AGREEMENT_MS, find_majority};
 pub(crate) struct ClockSkews {
     pub(super) masters: Mutex<BTreeMap<u64, i64>>,
     pub(super) agents: Mutex<BTreeMap<AgentId, i64>>,
+    /// The agents that have not called since the last step. They learn of it only from the response.
+    uninformed_agents: Mutex<BTreeSet<AgentId>>,
     /// What to subtract from every skew, because most agents agree with each other and not with a single master.
     pub(super) bias_ms: Mutex<i64>,
     /// Other clocks have confirmed this master's time, so that others may adopt it.
@@ -38,7 +40,20 @@ impl ClockSkews {
     }
 
     pub(crate) fn record_agent(&self, agent: AgentId, skew_ms: i64) {
-        lock(&self.agents).insert(agent, skew_ms);
+        let mut agents = lock(&self.agents);
+        let is_outdated = lock(&self.uninformed_agents).remove(&agent);
+        if !is_outdated {
+            agents.insert(agent, skew_ms);
+        }
+    }
+
+    /// Converts the agents' skews to an agreed time that has stepped.
+    pub(super) fn follow_step(&self, step_ms: i64) {
+        let mut agents = lock(&self.agents);
+        for skew_ms in agents.values_mut() {
+            *skew_ms = skew_ms.saturating_sub(step_ms);
+        }
+        *lock(&self.uninformed_agents) = agents.keys().cloned().collect();
     }
 
     /// Returns how many agents' clocks show this master's time, and how many are known.
@@ -58,5 +73,27 @@ impl ClockSkews {
         let skews = lock(skews);
         let wrong = skews.iter().filter(|(_, skew_ms)| skew_ms.abs_diff(bias_ms) > MAX_SKEW_MS);
         wrong.map(|(host, skew_ms)| (host.clone(), skew_ms - bias_ms)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_that_a_step_leaves_behind_is_wrong_at_once() {
+        let skews = ClockSkews::default();
+        let behind = AgentId::from("behind");
+        skews.record_agent(behind.clone(), 0);
+        skews.record_agent(AgentId::from("stepped"), 900_000);
+
+        skews.follow_step(900_000);
+        assert_eq!(skews.wrong_agents(), [(behind.clone(), -900_000)]);
+
+        skews.record_agent(behind.clone(), 0);
+        assert_eq!(skews.wrong_agents().len(), 1, "it was measured against the former time");
+
+        skews.record_agent(behind, 0);
+        assert!(skews.wrong_agents().is_empty());
     }
 }

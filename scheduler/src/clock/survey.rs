@@ -149,8 +149,12 @@ fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap
         let step_ms = origin_ms - clock::agreed_origin_ms().unwrap_or_else(clock::host_origin_ms);
         if step_ms.unsigned_abs() > AGREEMENT_MS {
             tracing::info!(step_ms, "changing to the time that most masters' clocks show");
-            // Their skews were measured against the former time.
-            lock(&skews.agents).clear();
+            if clock::agreed_origin_ms().is_some() {
+                skews.follow_step(step_ms);
+            } else {
+                // Their skews were measured against another master's time.
+                lock(&skews.agents).clear();
+            }
         }
         clock::set_agreed_origin(origin_ms);
 
