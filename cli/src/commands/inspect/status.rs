@@ -118,10 +118,23 @@ pub(crate) async fn describe_problems(client: &Client, format: Format, object: &
     format!("\n{}", format_problems(&cluster["problems"])).trim_end().to_owned()
 }
 
+/// Returns the first line of a report without problems. A master's state changes before its problem opens.
+fn choose_headline(report: &Value, has_warnings: bool) -> &'static str {
+    let is_faulty = |master: &Value| matches!(master["state"].as_str(), Some("down" | "impaired"));
+    if items(&report["masters"]).iter().any(is_faulty) {
+        "A master is down or impaired; see below."
+    } else if has_warnings {
+        "Drivers have warnings; see below."
+    } else {
+        "No problems."
+    }
+}
+
 fn format_report(report: &Value, has_warnings: bool) -> String {
     let mut text = format_problems(&report["problems"]);
     if text.is_empty() {
-        text += if has_warnings { "Drivers have warnings; see below.\n\n" } else { "No problems.\n\n" };
+        text += choose_headline(report, has_warnings);
+        text += "\n\n";
     }
     if let Some(omitted @ 1..) = report["problems_omitted"].as_u64() {
         text += &format!("Not shown: {} of these kinds.\n\n", format_count(omitted, "more problem"));
@@ -181,5 +194,18 @@ fn format_host(problem: &Value) -> String {
     match problem["cause"].as_str() {
         None | Some("unknown") => host.to_owned(),
         Some(cause) => format!("{host} ({cause})"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_headline_does_not_contradict_the_state_of_a_master() {
+        for (state, is_healthy) in [("standby", true), ("down", false), ("impaired", false)] {
+            let report = json!({"problems": [], "masters": [{"node_id": 2, "state": state}]});
+            assert_eq!(format_report(&report, false).starts_with("No problems.\n\n"), is_healthy);
+        }
     }
 }
