@@ -248,7 +248,7 @@ impl HealthTable {
             None => self.build_report(),
         };
 
-        // A peer that has started without a name server responds, but can call nobody.
+        // A peer that has started without a name server responds, but cannot call the others.
         let unresolved = report.link_faults.values().filter(|fault| **fault == Fault::Unresolved);
         if id != self.local.me && report.reached.is_empty() && unresolved.count() > 1 {
             member.fault = Some(Fault::Unresolved);

@@ -196,7 +196,7 @@ impl WalStore {
         self.append_if_awaited(name, at, blocks, || true)
     }
 
-    /// Like [`Self::append`], but discards the blocks if nobody waits for them any more once they are synced.
+    /// Like [`Self::append`], but discards the blocks if no request waits for them any more once they are synced.
     ///
     /// Their writer has ended the WAL by then. A replica that grew afterwards would look like the only copy of
     /// acknowledged records, for which the driver holds the watermark.
