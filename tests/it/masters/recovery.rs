@@ -27,11 +27,17 @@ const MOVE_INTO_PLACE: &str = "mv /var/lib/tepui/recovered /var/lib/tepui/master
 /// Opens the page with local substitutes: `/var/lib/tepui/…` is the cluster's directory, `m1` the first master.
 fn open_runbook(test: &TestCluster) -> anyhow::Result<Runbook> {
     let masters = test.cluster.masters();
-    let (peer, api) = (test.cluster.peer_ports()[0], masters[0].clone());
+    let api_port = masters[0].rsplit(':').next().unwrap_or_default().parse()?;
+    open_runbook_at(test, test.cluster.peer_ports()[0], api_port)
+}
+
+/// Returns a runbook whose restored master has these ports.
+fn open_runbook_at(test: &TestCluster, peer_port: u16, api_port: u16) -> anyhow::Result<Runbook> {
+    let masters = test.cluster.masters();
     let dir = test.cluster.dir().display().to_string();
     Runbook::open(&[
         ("m1:5050,m2:5050,m3:5050", masters.join(",")),
-        ("m1:5060/5050", format!("127.0.0.1:{peer}/{}", api.rsplit(':').next().unwrap_or_default())),
+        ("m1:5060/5050", format!("127.0.0.1:{peer_port}/{api_port}")),
         ("/etc/tepui/secret", test.cluster.secret_file().display().to_string()),
         ("/backup/tepui", format!("{dir}/backup")),
         ("/var/lib/tepui/master", test.cluster.master_dir(0).display().to_string()),
@@ -228,10 +234,11 @@ async fn a_backup_from_a_standby_bootstraps_a_new_cluster() -> anyhow::Result<()
     // Restore drill while the real cluster is running: a different address, and no agent.
     let restored = test.cluster.dir().join("restored");
     let ports = [(); 2].map(|()| tepui_testkit::reserve_port());
-    let bootstrapped = runbook.run_json(RESTORE, &["--output", "json"])?;
+    let drill = open_runbook_at(&test, ports[0], ports[1])?;
+    let bootstrapped = drill.run_json(RESTORE, &["--output", "json"])?;
     assert_eq!(bootstrapped["index"], backup["index"]);
     assert!(restored.join("raft").exists());
-    run_restore_drill(&runbook, &test, &ports).await?;
+    run_restore_drill(&drill, &test, &ports).await?;
 
     // Real restore. The task launched now is not in the backup, but its agent knows it.
     framework.launch(vec![gated_task(dir.path(), "later")]).await?;
