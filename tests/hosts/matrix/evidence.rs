@@ -1,4 +1,4 @@
-//! Saves the status and the recent logs of a cluster that goes on to the next cell.
+//! Saves the status and the recent logs of a cluster that continues with the next cell.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -126,7 +126,8 @@ fn a_disconnect_has_a_grace_period_and_surplus_executors_are_killed() {
 #[test]
 fn an_agent_without_the_shared_directories_loses_only_its_executor() {
     let mut fleet = Fleet::new("job", 1, 2);
-    let (first, second) = (fleet.launch(0, Some("a1".into())), fleet.launch(0, Some("a2".into())));
+    let first = fleet.launch(0, Some("a1".into()));
+    let second = fleet.launch(0, Some("a2".into()));
     for (task, agent) in [(&first, "a1"), (&second, "a2")] {
         fleet.on_status(10, task, Some(agent.into()), TaskRunning);
     }
@@ -150,7 +151,8 @@ fn an_agent_without_the_shared_directories_loses_only_its_executor() {
 #[test]
 fn the_job_fails_if_no_agent_has_the_shared_directories() {
     let mut fleet = Fleet::new("job", 1, 2);
-    let (first, second) = (fleet.launch(0, Some("a1".into())), fleet.launch(0, Some("a2".into())));
+    let first = fleet.launch(0, Some("a1".into()));
+    let second = fleet.launch(0, Some("a2".into()));
     fleet.on_unshared(100, "a1", SharedDir::Checkpoint);
     fleet.on_status(100, &first, None, TaskFailed);
     assert!(
@@ -169,7 +171,8 @@ fn the_job_fails_if_no_agent_has_the_shared_directories() {
 fn a_new_job_fails_if_only_its_drivers_agent_has_the_directories() {
     for (working, fails) in [("home", true), ("a3", false)] {
         let mut fleet = Fleet::new("job", 1, 2).with_driver_agent(Some("home".into()));
-        let (first, second) = (fleet.launch(0, Some(working.into())), fleet.launch(0, Some("a2".into())));
+        let first = fleet.launch(0, Some(working.into()));
+        let second = fleet.launch(0, Some("a2".into()));
         connect(&mut fleet, 20, &[&first]);
         assert!(!fleet.has_no_usable_agent(30), "no executor has missed a directory");
         fleet.on_unshared(100, "a2", SharedDir::Checkpoint);
