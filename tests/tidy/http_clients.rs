@@ -22,7 +22,7 @@ const BYPASSES: [&str; 12] = [
 
 fn is_exempt(path: &Path) -> bool {
     let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs" || part == "testing");
-    is_test || path.starts_with("proto/tls")
+    is_test || path.starts_with("common/tls")
 }
 
 #[test]

@@ -94,10 +94,11 @@ fn the_summary_lists_every_page() {
 /// Pages and comments refer to files in backticks, by their path from the root.
 #[test]
 fn mentioned_paths_exist() {
-    const TOP_LEVEL: [&str; 10] = [
+    const TOP_LEVEL: [&str; 11] = [
         ".ci",
         "agent",
         "cli",
+        "common",
         "docs",
         "examples",
         "framework-sdk",

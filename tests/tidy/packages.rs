@@ -67,9 +67,9 @@ fn packages_depend_only_on_what_they_may() {
     assert_never("proto/Cargo.toml", &["tokio", "axum", "reqwest"]);
     assert_never("proto/Cargo.toml", &servers);
     assert_never("proto/Cargo.toml", &["tepui-http", "tepui-sdk", "tepui-streaming"]);
-    assert_never("proto/tls/Cargo.toml", &["tepui-proto"]);
-    assert_never("proto/http/Cargo.toml", &servers);
-    assert_never("proto/http/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
+    assert_never("common/tls/Cargo.toml", &["tepui-proto"]);
+    assert_never("common/http/Cargo.toml", &servers);
+    assert_never("common/http/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
     assert_never(
         "raft-store/Cargo.toml",
         &["tepui-proto", "tepui-http", "tepui-scheduler", "tepui-scheduler-core", "tepui-sdk"],

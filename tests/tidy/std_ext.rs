@@ -63,7 +63,7 @@ fn product_code_has_no_copy_of_a_shared_helper() {
     for (path, text) in files("rs") {
         let is_test = path.with_extension("").iter().any(|name| name == "tests" || name == "testing");
         let runs_at_build_time = path.ends_with("build.rs") || path.starts_with("cli/build-info");
-        if is_test || runs_at_build_time || path.starts_with("proto/std-ext") {
+        if is_test || runs_at_build_time || path.starts_with("common/std-ext") {
             continue;
         }
 
