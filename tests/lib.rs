@@ -1,13 +1,21 @@
 //! Tepui's system test library: the harness for real clusters, the fuzz targets, the conformance scenarios and the
 //! fault campaigns. It contains no product code, and no product package depends on it.
 
+#[path = "support/cargo.rs"]
 pub mod cargo;
+#[path = "campaigns/chaos/mod.rs"]
 pub mod chaos;
+#[path = "system/conformance/mod.rs"]
 pub mod conformance;
+#[path = "support/figure.rs"]
 pub mod figure;
+#[path = "campaigns/fuzz/mod.rs"]
 pub mod fuzz;
+#[path = "support/harness/mod.rs"]
 pub mod harness;
+#[path = "campaigns/hosts/mod.rs"]
 pub mod hosts;
+#[path = "campaigns/points/mod.rs"]
 pub mod points;
 
 /// What this package's copies of `tepui` report as their build. It is fixed, so that a commit does not rebuild them.

@@ -48,7 +48,7 @@ fn files(extension: &str) -> Vec<(PathBuf, String)> {
         }
     }
     // The scripts that drive third-party clients are exempt.
-    found.retain(|(path, _)| extension != "js" || !path.starts_with("tests/it/clients/scripts"));
+    found.retain(|(path, _)| extension != "js" || !path.starts_with("tests/system/it/clients/scripts"));
     assert!(found.len() >= 10, "found only {} .{extension} files", found.len());
     found.sort();
     found

@@ -1,4 +1,4 @@
-"""Prints the public items of the packages in a directory, in the format of `tests/it/compat/interface.rs`.
+"""Prints the public items of the packages in a directory, in the format of `tests/system/it/compat/interface.rs`.
 
 It parses the source, so it needs none of the packages' dependencies. Public are the names in a package's `__all__`,
 their members without a leading underscore, and their special methods.

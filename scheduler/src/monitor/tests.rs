@@ -1,4 +1,4 @@
-//! Tests of the monitor's rules and limits. `tests/operations/health` plants faults in a real cluster.
+//! Tests of the monitor's rules and limits. `tests/system/operations/health` plants faults in a real cluster.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Tests of the delivery of secrets, with those of type VALUE. `tests/security` covers references.
+//! Tests of the delivery of secrets, with those of type VALUE. `tests/system/security` covers references.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Tests of the ZooKeeper endpoint's wire format and limits. `tests/it/clients` runs a real client against it.
+//! Tests of the ZooKeeper endpoint's wire format and limits. `tests/system/it/clients` runs a real client against it.
 
 use super::*;
 

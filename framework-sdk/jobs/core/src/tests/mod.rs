@@ -1,4 +1,4 @@
-//! Scenario tests on a minimal cluster model. `tests/simulation` runs the scheduler against the real cores.
+//! Scenario tests on a minimal cluster model. `tests/campaigns/simulation` runs the scheduler against the real cores.
 
 mod availability;
 mod batch;

@@ -1,5 +1,5 @@
-//! Tests of the sandbox proxy's checks before it contacts an agent. `tests/it/commands` covers the rest, with real
-//! agents.
+//! Tests of the sandbox proxy's checks before it contacts an agent. `tests/system/it/commands` covers the rest, with
+//! real agents.
 
 use hyper::{Method, StatusCode};
 
