@@ -9,7 +9,6 @@
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
 //! jvm/             building the plugins of Spark and Flink, and submitting their drivers
-//! schema/          the JSON Schemas of job files
 //! rest/            the resource routes of jobs and streams, which a master serves with the commands' functions
 //! resolve, fit     names and ID prefixes; checks of resource requests
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
@@ -35,7 +34,6 @@ mod refusal;
 mod resolve;
 mod rest;
 mod sandbox;
-mod schema;
 mod settings;
 pub(crate) mod signals;
 mod terminal;

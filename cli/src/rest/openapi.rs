@@ -12,7 +12,6 @@ use super::RESOURCE_ROUTES;
 use super::call::{JSON, KEY_HEADER, MAX_KEY_BYTES, Reply, TOML};
 use super::error::{ErrorCode, ErrorResponse};
 use super::route::{BodyKind, Effect, MAX_TEXT_CHARS, NAME_SEGMENT, Route, ValueKind, schema_of};
-use crate::schema;
 
 /// What no table or type of this crate says: the title, the credentials and the master's own health routes.
 const BASE: &str = include_str!("openapi_base.json");
@@ -44,14 +43,14 @@ pub(super) const ROUTES: &[Route] = &[
         path: "/tepui/v1/schemas/job.json",
         id: "get_job_schema",
         summary: "Returns the JSON Schema of the files of services and batch jobs.",
-        handler: |_| Box::pin(async { Ok(Reply::from_json(schema::JOB.into())) }),
+        handler: |_| Box::pin(async { Ok(Reply::from_json(tepui_jobs::job_file::SCHEMA.into())) }),
         ..DESCRIPTION
     },
     Route {
         path: "/tepui/v1/schemas/stream.json",
         id: "get_stream_schema",
         summary: "Returns the JSON Schema of stream files.",
-        handler: |_| Box::pin(async { Ok(Reply::from_json(schema::STREAM.into())) }),
+        handler: |_| Box::pin(async { Ok(Reply::from_json(tepui_streaming::job::SCHEMA.into())) }),
         ..DESCRIPTION
     },
 ];
@@ -70,7 +69,9 @@ pub(super) fn generate() -> Value {
     for (name, schema) in generator.take_definitions(true) {
         schemas[name] = schema;
     }
-    for (name, text) in [("JobFile", schema::JOB), ("StreamFile", schema::STREAM)] {
+    for (name, text) in
+        [("JobFile", tepui_jobs::job_file::SCHEMA), ("StreamFile", tepui_streaming::job::SCHEMA)]
+    {
         let mut schema: Map<String, Value> = serde_json::from_str(text).unwrap_or_default();
         schema.remove("$schema");
         schema.remove("$id");

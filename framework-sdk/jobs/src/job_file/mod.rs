@@ -23,6 +23,9 @@ pub use self::local_files::Upload;
 pub use self::remote::ReadError;
 pub use self::spark::SparkApplication;
 
+/// The JSON Schema of a job file, generated from the declarations of its keys.
+pub const SCHEMA: &str = include_str!("schema.json");
+
 const MAX_REPORTED_PROBLEMS: usize = 20;
 const UNKNOWN_KEY_HINT: &str = "; docs/jobs/job-file.md lists the keys";
 

@@ -172,7 +172,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         }
         JobCommand::Plan { file, uploads, args } => file::plan(&file, &uploads, &args).await,
         JobCommand::Validate { file, uploads, output } => file::validate(&file, &uploads, output),
-        JobCommand::Schema => crate::output::print_text(crate::schema::JOB),
+        JobCommand::Schema => crate::output::print_text(tepui_jobs::job_file::SCHEMA),
         JobCommand::Import { file, output } => file::import(&file, output),
         JobCommand::Status(args) => Box::pin(status::run(&args)).await,
         JobCommand::Endpoints { name, port, args } => {

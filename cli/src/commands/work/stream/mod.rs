@@ -80,6 +80,8 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
         StreamCommand::Dismiss(args) => Box::pin(dismiss::run(args)).await,
         StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,
-        StreamCommand::Schema => crate::output::print_text(crate::schema::STREAM).map(|()| ExitCode::SUCCESS),
+        StreamCommand::Schema => {
+            crate::output::print_text(tepui_streaming::job::SCHEMA).map(|()| ExitCode::SUCCESS)
+        }
     }
 }

@@ -101,6 +101,9 @@ pub use spec::{
 };
 pub(crate) use user_functions::{CallError, CallResult, Function, FunctionRegistry};
 
+/// The JSON Schema of a stream file, generated from the declarations of its keys.
+pub const SCHEMA: &str = include_str!("schema.json");
+
 /// Ends the error message for a job that tries to join two streams.
 pub(crate) const STREAM_JOIN_HINT: &str =
     "the built-in engine joins a stream only with lookup tables; to join two streams, use Spark or Flink";
