@@ -3,11 +3,10 @@
 use serde::Serialize;
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::text::format_count;
-use tokio_postgres::config::Host;
 use toml::{Table, Value};
 
 use super::spec::*;
-use super::{Begin, Generator, Input, Job, KafkaCluster, Missing, Protocol, Sink, SinkTarget, Source};
+use super::{Begin, Generator, Input, Job, Missing, Protocol, Source};
 use crate::language::value::Column;
 
 /// One line of the plan.
@@ -67,7 +66,7 @@ impl Job {
             add("order", order.describe());
         }
 
-        add("sink", describe_sink(&self.sink));
+        add("sink", self.sink.spec().describe(&self.sink));
         for (part, text) in self.describe_output_schemas() {
             add(part, text);
         }
@@ -170,7 +169,7 @@ fn describe_source(source: &Source) -> String {
                 None if topic.from == Begin::Latest => ", from the latest offset".to_owned(),
                 None => String::new(),
             };
-            format!("{format} in Kafka topic {}{from}, {}", topic.topic, describe_cluster(&topic.cluster))
+            format!("{format} in Kafka topic {}{from}, {}", topic.topic, topic.cluster.describe())
         }
         Input::Received(receiver) => {
             let format = receiver.format.title();
@@ -202,13 +201,6 @@ fn describe_generator(generator: &Generator) -> String {
         text.push_str(" in event time, unthrottled");
     }
     text
-}
-
-fn describe_cluster(cluster: &KafkaCluster) -> String {
-    let tls = if cluster.tls { " with TLS" } else { "" };
-    let certificate = if cluster.client_certificate.is_some() { " and a client certificate" } else { "" };
-    let oauth = if cluster.oauth.is_some() { ", OAuth" } else { "" };
-    format!("brokers {}{tls}{certificate}{oauth}", cluster.brokers)
 }
 
 pub(super) fn describe_columns(columns: &[Column]) -> String {
@@ -245,37 +237,6 @@ pub(super) fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) ->
         Window::Running { expire_after_ms } => {
             let expiry = expire_after_ms.map(|ms| format!(", and expires after {} without one", time(ms)));
             format!("none; a key is emitted after each update{}", expiry.unwrap_or_default())
-        }
-    }
-}
-
-fn describe_sink(sink: &Sink) -> String {
-    match &sink.target {
-        SinkTarget::Files => {
-            let rolling = sink.rolling.as_ref().map(|rolling| format!(", {}", rolling.describe()));
-            format!(
-                "{} files in {}{}",
-                sink.format.extension(),
-                sink.path.display(),
-                rolling.unwrap_or_default()
-            )
-        }
-        SinkTarget::Postgres(table) => {
-            let hosts = table.server.get_hosts().iter().map(|host| match host {
-                Host::Tcp(name) => name.clone(),
-                Host::Unix(dir) => dir.display().to_string(),
-            });
-            let database = table.server.get_dbname().unwrap_or_default();
-            let hosts = hosts.collect::<Vec<_>>().join(", ");
-            format!("PostgreSQL table {} of {database} at {hosts}", table.table.join("."))
-        }
-        SinkTarget::Table(key) => format!("the masters' registers, a row for each {}", key.join(", ")),
-        SinkTarget::Stdout => "the driver's standard output".to_owned(),
-        SinkTarget::Webhook(webhook) => {
-            format!("POST to {}", webhook.url.origin().ascii_serialization())
-        }
-        SinkTarget::Kafka(target) => {
-            format!("Kafka topic {}, {}", target.topic, describe_cluster(&target.cluster))
         }
     }
 }

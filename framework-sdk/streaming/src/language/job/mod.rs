@@ -87,9 +87,7 @@ pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};
 pub use spec::selection::{Selection, SelectionExpressions, Top};
-pub use spec::sink::{
-    KafkaTarget, PostgresTable, Rolling, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
-};
+pub use spec::sink::*;
 pub use spec::source::MemberRules;
 pub(crate) use spec::source::MissingMembers;
 pub use spec::source::{DriftCheck, EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};

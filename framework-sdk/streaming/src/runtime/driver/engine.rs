@@ -241,7 +241,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Checks that the job may use its directories, loads its state, and brings the sink up to the last commit.
     async fn recover(&mut self) -> Result<(), EngineError> {
-        let mistake = self.setup.job.expression_error().or_else(|| self.setup.job.sink.new_job_error());
+        let mistake =
+            self.setup.job.expression_error().or_else(|| self.setup.job.sink.spec().new_job_error());
         if let Some(error) = mistake
             && !self.extension.legacy
         {

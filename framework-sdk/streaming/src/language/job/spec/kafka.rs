@@ -145,6 +145,13 @@ pub enum OnGap {
 }
 
 impl KafkaCluster {
+    pub(crate) fn describe(&self) -> String {
+        let tls = if self.tls { " with TLS" } else { "" };
+        let certificate = if self.client_certificate.is_some() { " and a client certificate" } else { "" };
+        let oauth = if self.oauth.is_some() { ", OAuth" } else { "" };
+        format!("brokers {}{tls}{certificate}{oauth}", self.brokers)
+    }
+
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
         let brokers = section.text("brokers");
         let is_address = |text: &str| {

@@ -1,31 +1,35 @@
-//! The `[sink]` section of a job file: its types and validation.
+//! The `[sink]` section of a job file: the table of its kinds, and what the rest of the crate asks them.
 //!
 //! Every sink first stages its output as files. The kind determines where a committed batch is published from there.
 
+mod files;
+mod kafka;
+mod postgres;
+mod register;
 mod rolling;
 mod ssl_mode;
+mod stdout;
+mod webhook;
 
 use std::path::{Path, PathBuf};
-use std::str::FromStr as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::bucket::{BucketAccess, BucketUse, read_files_path};
-use super::kafka::{KafkaCluster, KafkaCompression, read_topic};
-use super::registry::AvroOutput;
-use super::secrets::{read_password_path, sink_password_key};
-use crate::language::job::expr;
+use super::bucket::BucketAccess;
 use crate::language::job::parse::section::Section;
-use crate::language::value::{Column, Type};
+use crate::language::job::{Guarantee, expr};
+use crate::language::value::Column;
 
+pub(crate) use files::FileOutput;
+pub use kafka::KafkaTarget;
+pub use postgres::PostgresTable;
+pub(crate) use register::RegisterOutput;
 pub use rolling::Rolling;
-use rolling::read_rolling;
 pub use ssl_mode::SslMode;
-use ssl_mode::{read_tls, split_tls_parameters};
+pub(crate) use stdout::StdoutOutput;
+pub use webhook::Webhook;
 
 const MAX_KEY_COLUMNS: usize = 32;
-/// PostgreSQL truncates longer identifiers, so that two names could mean the same table or column.
-const MAX_IDENTIFIER_BYTES: usize = 63;
 
 /// Where output goes once its batch is committed.
 #[derive(Clone, Debug)]
@@ -78,49 +82,175 @@ pub enum SinkTarget {
     Stdout,
 }
 
-/// A Kafka topic that receives rows as JSON or Avro, one transaction per batch.
-#[derive(Clone, Debug)]
-pub struct KafkaTarget {
-    pub cluster: KafkaCluster,
-    pub topic: String,
-    /// Columns that form the message key: a single value as is, several as a JSON array.
-    pub key: Vec<String>,
-    /// Size limit of a message, in addition to the topic's own.
-    pub max_message_bytes: Option<u64>,
-    pub compression: KafkaCompression,
-    /// `None` if rows are written as JSON.
-    pub avro: Option<AvroOutput>,
+type ReadSink = fn(&mut Section<'_>, &[Column], &Path) -> Sink;
+
+/// The values of `sink.kind`, each with the reader of its keys.
+const KINDS: &[(&str, ReadSink)] = &[
+    ("files", files::read),
+    ("postgres", postgres::read),
+    ("kafka", kafka::read),
+    ("webhook", webhook::read),
+    ("register", register::read),
+    ("stdout", stdout::read),
+];
+
+/// The table of sinks. Evaluates to the settings in a [`SinkTarget`], as the trait object that the caller expects. It
+/// is a macro so that a higher layer can use it with a trait that this one cannot name.
+macro_rules! sink_settings {
+    ($target:expr) => {
+        match $target {
+            SinkTarget::Files => &$crate::language::job::FileOutput,
+            SinkTarget::Postgres(table) => &**table,
+            SinkTarget::Kafka(topic) => &**topic,
+            SinkTarget::Webhook(webhook) => webhook,
+            SinkTarget::Table(key) => key,
+            SinkTarget::Stdout => &$crate::language::job::StdoutOutput,
+        }
+    };
+}
+pub(crate) use sink_settings;
+
+/// What the settings of a sink mean for a job. No method does I/O.
+pub(crate) trait SinkSpec {
+    fn properties(&self) -> SinkProperties;
+
+    /// Returns the sink's line of the plan, which must show no password.
+    fn describe(&self, sink: &Sink) -> String;
+
+    /// Returns the columns of `sink.key`.
+    fn key(&self) -> &[String] {
+        &[]
+    }
+
+    /// Returns the paths that the job file sets, each with its key. Relative ones are resolved at submission.
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        Vec::new()
+    }
+
+    /// Returns the paths that may stand for secrets, which the job's processes are then given.
+    fn secret_paths(&self) -> Vec<&Path> {
+        Vec::new()
+    }
+
+    fn warning(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns why a new job cannot use this sink. A job begun by release 0.1.0 may still resume with it.
+    fn new_job_error(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns a clause that follows the note about changed output columns.
+    fn advise_on_columns(&self, _has_added: bool, _has_removed: bool) -> &'static str {
+        ""
+    }
+
+    /// Returns whether a row that `other` has written would be there twice if this sink wrote it again.
+    fn appends_to(&self, _other: &SinkTarget) -> bool {
+        false
+    }
 }
 
-/// A PostgreSQL table and its connection settings.
-#[derive(Clone, Debug)]
-pub struct PostgresTable {
-    pub server: tokio_postgres::Config,
-    /// Read on every connect, so the password can be rotated while the job runs.
-    pub password_file: Option<PathBuf>,
-    /// Whether `ssl_mode` requires TLS.
-    pub tls: bool,
-    pub ssl_mode: SslMode,
-    /// PEM file with the CA certificates to trust. Defaults to the host's and the public web CAs.
-    pub ca_file: Option<PathBuf>,
-    /// The table name, optionally preceded by the schema.
-    pub table: Vec<String>,
-    /// Upsert key: a later row with the same key replaces the earlier one. If empty, rows are appended.
-    pub key: Vec<String>,
-    /// A `bool` column that is not written. Where it is true, the row with the same key is deleted.
-    pub delete_when: Option<String>,
-    /// Create the table if it does not exist.
-    pub create: bool,
-    /// The first schema, table or column name that the server would truncate.
-    pub overlong_name: Option<String>,
+pub(crate) struct SinkProperties {
+    /// The value of `sink.kind`. Positions store it.
+    pub(crate) kind: &'static str,
+    pub(crate) guarantee: Guarantee,
+    capabilities: &'static [SinkCapability],
 }
 
-/// A URL that receives each part of a batch as JSON lines.
-#[derive(Clone, Debug)]
-pub struct Webhook {
-    pub url: reqwest::Url,
-    /// The password of the URL's user, for Basic authentication. Read for every request.
-    pub password_file: Option<PathBuf>,
+/// A behavior of some sinks that the engine or a tool must allow for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SinkCapability {
+    /// The target stores the ID of the run, even before its first commit, and the last batch.
+    CommitMarker,
+    /// Batches may start as soon as there is input. Files would be small, and a register fills the masters' log.
+    SmallBatches,
+    /// The publisher interprets staged rows, so it needs the columns and rules that they were staged with.
+    ParsesRows,
+    /// A row replaces an earlier one with the same key.
+    Upserts,
+    /// The target may reject rows of a committed batch.
+    LateRejections,
+    /// Each batch creates a table in the target, which limits the rate of batches.
+    TemporaryTable,
+    /// The target would see a repeated publication, so a terminated driver finishes the current one.
+    GracefulTermination,
+    PrintsRows,
+}
+
+impl Sink {
+    /// Returns a sink without a directory of its own, which stages JSON lines under `checkpoint`.
+    fn staged(target: SinkTarget, checkpoint: &Path) -> Self {
+        Self {
+            path: checkpoint.join("output"),
+            format: SinkFormat::Jsonl,
+            target,
+            compression: SinkCompression::None,
+            escape_formulas: false,
+            bucket: None,
+            rolling: None,
+        }
+    }
+
+    pub(crate) fn spec(&self) -> &dyn SinkSpec {
+        sink_settings!(&self.target)
+    }
+
+    pub(crate) fn has(&self, capability: SinkCapability) -> bool {
+        self.spec().properties().capabilities.contains(&capability)
+    }
+
+    /// Returns whether the output is published in `path`, and not only staged there.
+    pub fn writes_files(&self) -> bool {
+        matches!(self.target, SinkTarget::Files)
+    }
+
+    /// Returns whether the rows go to the driver's standard output.
+    pub fn prints_rows(&self) -> bool {
+        self.has(SinkCapability::PrintsRows)
+    }
+
+    pub(crate) fn postgres(&self) -> Option<&PostgresTable> {
+        if let SinkTarget::Postgres(table) = &self.target { Some(table) } else { None }
+    }
+
+    pub(crate) fn kafka(&self) -> Option<&KafkaTarget> {
+        if let SinkTarget::Kafka(topic) = &self.target { Some(topic) } else { None }
+    }
+
+    /// Replaces the settings that name columns, for a batch that was staged before they changed.
+    pub(crate) fn restore_columns(&mut self, key: Vec<String>, delete_when: Option<String>) {
+        match &mut self.target {
+            SinkTarget::Postgres(table) => {
+                table.key = key;
+                table.delete_when = delete_when;
+            }
+            SinkTarget::Kafka(topic) => topic.key = key,
+            SinkTarget::Table(columns) => *columns = key,
+            SinkTarget::Files | SinkTarget::Webhook(_) | SinkTarget::Stdout => {}
+        }
+    }
+
+    /// Returns warnings about settings that do not do what they seem to.
+    pub fn warnings(&self) -> Vec<String> {
+        self.spec().new_job_error().into_iter().chain(self.spec().warning()).collect()
+    }
+
+    /// Returns the paths that the job file sets explicitly, each with its key.
+    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
+        match &self.bucket {
+            Some(bucket) if self.writes_files() => bucket.config.paths(),
+            None if self.writes_files() => vec![("sink.path", &self.path)],
+            _ => self.spec().paths(),
+        }
+    }
+}
+
+/// Reads the section. `columns` are the output columns.
+pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
+    let read = section.choice("kind", KINDS, None);
+    read(section, columns, checkpoint)
 }
 
 /// How rows are written to staged files.
@@ -156,194 +286,6 @@ impl SinkFormat {
     }
 }
 
-impl Sink {
-    /// Returns warnings about settings that do not do what they seem to.
-    pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.new_job_error());
-        if matches!(&self.target, SinkTarget::Postgres(table) if table.ssl_mode == SslMode::Require) {
-            let warning = "sink.url: `sslmode=require` encrypts the connection but does not verify the server; \
-                           set `sink.ca_file` or `sslmode=verify-full`";
-            warnings.push(warning.to_owned());
-        }
-        warnings
-    }
-
-    /// Returns why a new job cannot use this sink. A job begun by release 0.1.0 may still resume with it.
-    pub(crate) fn new_job_error(&self) -> Option<String> {
-        let SinkTarget::Postgres(table) = &self.target else { return None };
-        let name = table.overlong_name.as_ref()?;
-        Some(format!(
-            "sink.table: `{name}` exceeds PostgreSQL's limit of {MAX_IDENTIFIER_BYTES} bytes; use a shorter name"
-        ))
-    }
-
-    /// Returns the paths that the job file sets explicitly, each with its key.
-    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
-        match &self.target {
-            SinkTarget::Files => match &self.bucket {
-                Some(bucket) => bucket.config.paths(),
-                None => vec![("sink.path", &self.path)],
-            },
-            SinkTarget::Postgres(table) => {
-                let files = [("sink.password_file", &table.password_file), ("sink.ca_file", &table.ca_file)];
-                files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?))).collect()
-            }
-            SinkTarget::Webhook(webhook) => {
-                Vec::from_iter(webhook.password_file.as_deref().map(|path| ("sink.password_file", path)))
-            }
-            SinkTarget::Table(_) | SinkTarget::Stdout => Vec::new(),
-            SinkTarget::Kafka(target) => target.cluster.sink_paths(),
-        }
-    }
-}
-
-#[derive(Clone, Copy)]
-enum SinkKind {
-    Files,
-    Postgres,
-    Webhook,
-    Kafka,
-    Table,
-    Stdout,
-}
-
-/// Reads the section. `columns` are the output columns. Sinks without their own directory stage under `checkpoint`.
-pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
-    let kinds = [
-        ("files", SinkKind::Files),
-        ("postgres", SinkKind::Postgres),
-        ("kafka", SinkKind::Kafka),
-        ("webhook", SinkKind::Webhook),
-        ("register", SinkKind::Table),
-        ("stdout", SinkKind::Stdout),
-    ];
-    let target = match section.choice("kind", &kinds, None) {
-        SinkKind::Files => return read_files(section, columns),
-        SinkKind::Postgres => SinkTarget::Postgres(Box::new(read_postgres(section, columns))),
-        SinkKind::Webhook => SinkTarget::Webhook(read_webhook(section)),
-        SinkKind::Table => {
-            let key = read_key(section, columns);
-            if key.is_empty() {
-                section.report("key", "missing: list the columns that identify a row");
-            }
-            SinkTarget::Table(key)
-        }
-        SinkKind::Stdout => SinkTarget::Stdout,
-        SinkKind::Kafka => SinkTarget::Kafka(Box::new(read_kafka(section, columns))),
-    };
-
-    Sink {
-        path: checkpoint.join("output"),
-        format: if matches!(target, SinkTarget::Postgres(_)) { SinkFormat::Copy } else { SinkFormat::Jsonl },
-        target,
-        compression: SinkCompression::None,
-        escape_formulas: false,
-        bucket: None,
-        rolling: None,
-    }
-}
-
-fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
-    let cluster = KafkaCluster::read(section);
-    let topic = read_topic(section);
-    let key = read_key(section, columns);
-    KafkaTarget {
-        avro: AvroOutput::read(section, &topic, columns, &key),
-        cluster,
-        topic,
-        key,
-        max_message_bytes: section
-            .has("max_message_bytes")
-            .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
-        compression: KafkaCompression::read(section),
-    }
-}
-
-fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
-    let (path, bucket) = read_files_path(section, BucketUse::Sink);
-    let formats = [
-        ("csv", SinkFormat::Csv),
-        ("tsv", SinkFormat::Tsv),
-        ("jsonl", SinkFormat::Jsonl),
-        ("lines", SinkFormat::Lines),
-        ("parquet", SinkFormat::Parquet),
-    ];
-    let format = section.choice("format", &formats, Some(SinkFormat::Csv));
-    let rolling = read_rolling(section, columns);
-    let count =
-        columns.len().saturating_sub(rolling.as_ref().map_or(0, |rolling| rolling.partition_by.len()));
-    if format == SinkFormat::Lines && count > 1 {
-        section.report(
-            "format",
-            format!("`lines` writes one column, but the output has {count}; select one with `project`"),
-        );
-    }
-
-    let codecs =
-        [("none", SinkCompression::None), ("gzip", SinkCompression::Gzip), ("zstd", SinkCompression::Zstd)];
-    let default = if format == SinkFormat::Parquet { SinkCompression::Zstd } else { SinkCompression::None };
-    let compression = section.choice("compression", &codecs, Some(default));
-
-    let escape_formulas = section.boolean("escape_formulas", false);
-    if escape_formulas && !matches!(format, SinkFormat::Csv | SinkFormat::Tsv) {
-        section.report("escape_formulas", "applies only to the formats `csv` and `tsv`");
-    }
-    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas, bucket, rolling }
-}
-
-fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
-    let password_file = read_password_path(section);
-    let (url, parameters) = split_tls_parameters(&section.text("url"));
-    let mut server = parse_postgres_url(section, &url, password_file.as_deref());
-    let (ssl_mode, ca_file) = read_tls(section, parameters);
-    server.ssl_mode(ssl_mode.attempts().0);
-
-    let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
-    if table.len() > 2 || table.iter().any(|name| name.contains('\0') || (table.len() > 1 && name.is_empty()))
-    {
-        section.report("table", "expected `table` or `schema.table`");
-    }
-    if matches!(table.last().map(String::as_str), Some("tepui_stream_rows" | "tepui_stream_commit")) {
-        section.report("table", "this name is reserved for an internal table of the sink");
-    }
-
-    let mut names = table.iter().chain(columns.iter().map(|column| &column.name));
-    let overlong_name = names.find(|name| name.len() > MAX_IDENTIFIER_BYTES).cloned();
-    let key = read_key(section, columns);
-    let delete_when = read_delete_when(section, columns, &key);
-    PostgresTable {
-        server,
-        password_file,
-        tls: ssl_mode.requires_tls(),
-        ssl_mode,
-        overlong_name,
-        ca_file,
-        table,
-        key,
-        delete_when,
-        create: section.boolean("create", false),
-    }
-}
-
-fn read_delete_when(section: &mut Section<'_>, columns: &[Column], key: &[String]) -> Option<String> {
-    let name = section.optional_text("delete_when")?;
-    let problem = match columns.iter().find(|column| column.name == name) {
-        None => format!("unknown column `{name}`{}", expr::available_columns(columns)),
-        Some(Column { kind, .. }) if *kind != Type::Bool => {
-            format!("column `{name}` is {kind}, not bool; compute a condition with `map`")
-        }
-        Some(_) if key.is_empty() => {
-            "needs `sink.key`, the columns that identify the row to delete".to_owned()
-        }
-        Some(_) if key.contains(&name) => {
-            format!("column `{name}` is not written, so remove it from `sink.key`")
-        }
-        Some(_) => return Some(name),
-    };
-    section.report("delete_when", problem);
-    None
-}
-
 fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
     let key = section.texts("key", MAX_KEY_COLUMNS).unwrap_or_default();
     for (index, name) in key.iter().enumerate() {
@@ -353,75 +295,4 @@ fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
         }
     }
     key
-}
-
-fn parse_postgres_url(
-    section: &mut Section<'_>,
-    text: &str,
-    password_file: Option<&Path>,
-) -> tokio_postgres::Config {
-    if text.is_empty() {
-        return tokio_postgres::Config::new();
-    }
-
-    let server = match tokio_postgres::Config::from_str(text) {
-        Ok(server) => server,
-        Err(error) => {
-            // The cause may quote a part of a password that lacks its quotes or escapes.
-            let has_password = text.contains("password")
-                || text.rsplit_once('@').is_some_and(|(login, _)| login.matches(':').count() > 1);
-            let cause = match std::error::Error::source(&error) {
-                _ if has_password => "; check the options, and the quoting of the password".to_owned(),
-                cause => cause.map(|cause| format!(": {cause}")).unwrap_or_default(),
-            };
-            section.report(
-                "url",
-                format!("expected `host=… user=… dbname=…` or postgres://user@host/dbname{cause}"),
-            );
-            return tokio_postgres::Config::new();
-        }
-    };
-
-    // Require these in the URL: libpq's defaults come from the environment, which differs between agents.
-    for (missing, part) in [
-        (server.get_hosts().is_empty() && server.get_hostaddrs().is_empty(), "host"),
-        (server.get_user().is_none(), "user"),
-        (server.get_dbname().is_none(), "database"),
-    ] {
-        if missing {
-            section.report("url", format!("does not specify a {part}"));
-        }
-    }
-    if let Some(path) = password_file
-        && server.get_password().is_some()
-    {
-        section.report(
-            sink_password_key(path).trim_start_matches("sink."),
-            "cannot be combined with a password in `url`",
-        );
-    }
-    server
-}
-
-fn read_webhook(section: &mut Section<'_>) -> Webhook {
-    let text = section.text("url");
-    let password_file = read_password_path(section);
-    let parsed = reqwest::Url::parse(&text).ok();
-    match parsed.filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host()) {
-        Some(url) => {
-            if password_file.is_some() && (url.username().is_empty() || url.password().is_some()) {
-                section.report("url", "with a separate password, expected the form https://user@host/path");
-            }
-            Webhook { url, password_file }
-        }
-        None => {
-            if !text.is_empty() {
-                section.report("url", "expected a URL that starts with http:// or https://");
-            }
-            Webhook {
-                url: reqwest::Url::parse("http://localhost").expect("the literal is a valid URL"),
-                password_file,
-            }
-        }
-    }
 }

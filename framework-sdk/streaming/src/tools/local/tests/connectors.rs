@@ -233,12 +233,14 @@ fn invalid_sink_settings_name_their_key() {
         format!("kind = 'postgres'\nurl = 'postgres://u@h/d{query}'\ntable = '{table}'")
     };
     let (files, long) = ("kind = 'files'\npath = '/out'", "ä".repeat(32));
-    assert_eq!(parse_sink(&postgres("", &"a".repeat(63))).unwrap().sink.new_job_error(), None);
+    assert_eq!(parse_sink(&postgres("", &"a".repeat(63))).unwrap().sink.spec().new_job_error(), None);
     for sink in
         [postgres("", &long), format!("{}\n[[operators]]\nmap = '1'\nas = '{long}'", postgres("", "t"))]
     {
         let sink = parse_sink(&sink).unwrap().sink;
-        assert!(sink.new_job_error().unwrap().contains("limit of 63 bytes") && sink.warnings().len() == 1);
+        assert!(
+            sink.spec().new_job_error().unwrap().contains("limit of 63 bytes") && sink.warnings().len() == 1
+        );
     }
     for (sink, expected) in [
         (postgres("?sslmode=verify", "t"), "sink.url: `sslmode` must be"),

@@ -1,0 +1,78 @@
+//! The keys of the Kafka sink.
+
+use std::path::Path;
+
+use super::{Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
+use crate::language::job::parse::section::Section;
+use crate::language::job::spec::kafka::{KafkaCluster, KafkaCompression, read_topic};
+use crate::language::job::{AvroOutput, Guarantee};
+use crate::language::value::Column;
+
+/// A Kafka topic that receives rows as JSON or Avro, one transaction per batch.
+#[derive(Clone, Debug)]
+pub struct KafkaTarget {
+    pub cluster: KafkaCluster,
+    pub topic: String,
+    /// Columns that form the message key: a single value as is, several as a JSON array.
+    pub key: Vec<String>,
+    /// Size limit of a message, in addition to the topic's own.
+    pub max_message_bytes: Option<u64>,
+    pub compression: KafkaCompression,
+    /// `None` if rows are written as JSON.
+    pub avro: Option<AvroOutput>,
+}
+
+impl SinkSpec for KafkaTarget {
+    fn properties(&self) -> SinkProperties {
+        SinkProperties {
+            kind: "kafka",
+            guarantee: Guarantee::ExactlyOnce,
+            capabilities: &[
+                SinkCapability::CommitMarker,
+                SinkCapability::SmallBatches,
+                SinkCapability::ParsesRows,
+            ],
+        }
+    }
+
+    fn describe(&self, _: &Sink) -> String {
+        format!("Kafka topic {}, {}", self.topic, self.cluster.describe())
+    }
+
+    fn key(&self) -> &[String] {
+        &self.key
+    }
+
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        self.cluster.sink_paths()
+    }
+
+    fn secret_paths(&self) -> Vec<&Path> {
+        self.cluster.secret_paths()
+    }
+
+    fn appends_to(&self, other: &SinkTarget) -> bool {
+        let SinkTarget::Kafka(other) = other else { return false };
+        self.topic == other.topic && self.cluster.brokers == other.cluster.brokers
+    }
+}
+
+pub(super) fn read(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
+    Sink::staged(SinkTarget::Kafka(Box::new(read_kafka(section, columns))), checkpoint)
+}
+
+fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
+    let cluster = KafkaCluster::read(section);
+    let topic = read_topic(section);
+    let key = read_key(section, columns);
+    KafkaTarget {
+        avro: AvroOutput::read(section, &topic, columns, &key),
+        cluster,
+        topic,
+        key,
+        max_message_bytes: section
+            .has("max_message_bytes")
+            .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
+        compression: KafkaCompression::read(section),
+    }
+}
