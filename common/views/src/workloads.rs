@@ -1,0 +1,143 @@
+//! The views of supervised drivers, jobs and streams.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tepui_jobs_status::{Counts, JobState};
+use tepui_proto::stream_status::{RecordSample, StallCause};
+
+use crate::{Quantities, Verbatim};
+
+#[derive(Clone, Serialize)]
+pub struct DriverRow {
+    pub name: String,
+    pub state: &'static str,
+    pub role: Option<String>,
+    pub owner: Option<String>,
+    pub generation: u64,
+    pub restarts: u32,
+    pub is_stream: bool,
+    pub framework_id: Option<String>,
+    pub task_id: Option<String>,
+    pub agent_id: Option<String>,
+    pub hostname: Option<String>,
+    pub message: Option<String>,
+    pub next_launch_in_ms: Option<u64>,
+    pub webui_url: Option<String>,
+}
+
+#[derive(Serialize)]
+pub struct Driver {
+    #[serde(flatten)]
+    pub row: DriverRow,
+    pub command: Option<String>,
+    pub resources: Quantities,
+    pub restarts_by_cause: BTreeMap<String, u64>,
+    pub attempts: Vec<DriverAttempt>,
+}
+
+#[derive(Serialize)]
+pub struct DriverAttempt {
+    pub generation: Option<u64>,
+    pub task_id: Option<String>,
+    pub agent_id: Option<String>,
+    pub hostname: Option<String>,
+    pub state: Option<&'static str>,
+    pub message: Option<String>,
+    pub started_at_ms: Option<u64>,
+    pub ended_at_ms: Option<u64>,
+}
+
+#[derive(Clone, Serialize)]
+pub struct JobRow {
+    pub name: String,
+    pub driver: String,
+    pub role: String,
+    pub owner: Option<String>,
+    pub kind: String,
+    pub version: u64,
+    pub state: JobState,
+    pub counts: Counts,
+    pub waiting_reason: Option<String>,
+    pub next_run_at_ms: Option<u64>,
+}
+
+#[derive(Serialize)]
+pub struct Job {
+    #[serde(flatten)]
+    pub row: JobRow,
+    pub framework_id: String,
+    #[serde(flatten)]
+    pub report: Option<JobReport>,
+    /// Why there is no report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The parts of a job's status that the masters pass on as they are, because its driver may be of another release.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobReport {
+    pub failed_version: Option<u64>,
+    pub runs: Value,
+    pub endpoints: Value,
+    pub events: Value,
+    pub tasks: Vec<Verbatim<JobTask>>,
+}
+
+#[derive(Deserialize)]
+pub struct JobTask {
+    pub task_id: String,
+}
+
+#[derive(Clone, Serialize)]
+pub struct StreamRow {
+    pub name: String,
+    pub state: String,
+    pub waiting_for: Option<String>,
+    pub waiting_cause: Option<StallCause>,
+    pub last_error: Option<String>,
+    pub last_commit_ms: Option<i64>,
+    pub records: u64,
+    pub records_per_second: Option<f64>,
+    pub late_records: u64,
+    pub bad_records: u64,
+    pub output_rows: u64,
+    pub backlog_records: Option<u64>,
+    pub backlog_bytes: Option<u64>,
+}
+
+#[derive(Serialize)]
+pub struct Stream {
+    #[serde(flatten)]
+    pub row: StreamRow,
+    pub generation: u64,
+    pub framework_id: String,
+    pub executors: Option<u64>,
+    pub guarantee: Option<String>,
+    pub watermark_ms: Option<i64>,
+    pub state_bytes: Option<u64>,
+    pub position: Option<String>,
+    pub warning: Option<String>,
+    pub notes: Vec<String>,
+    pub pipeline: Vec<PipelineStep>,
+    /// Each has the keys of a `BatchStatus`, as far as the stream's history still has them.
+    pub batches: Vec<Value>,
+    pub samples: Vec<RecordSample>,
+    pub markers: Vec<ChartMarker>,
+}
+
+#[derive(Serialize)]
+pub struct PipelineStep {
+    pub kind: String,
+    pub description: String,
+}
+
+/// A restart of the driver, or an election.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct ChartMarker {
+    pub at_ms: u64,
+    pub kind: &'static str,
+    pub message: String,
+}
