@@ -1,6 +1,6 @@
 //! Storage location: a path and the backend that serves it. Calls block. Writes are in `disk.rs`.
 
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -92,6 +92,19 @@ impl StorageLocation {
     /// Returns the names of the direct children.
     pub(crate) fn list(&self) -> Result<Vec<String>, FileFault> {
         self.backend().list(&self.path)
+    }
+
+    /// Like [`Self::list`], but a local path that is missing or is a file has no entries.
+    pub(crate) fn list_if_directory(&self) -> Result<Vec<String>, FileFault> {
+        const NO_DIRECTORY: [ErrorKind; 2] = [ErrorKind::NotFound, ErrorKind::NotADirectory];
+        match self.list() {
+            Err(FileFault::Io { source, .. })
+                if self.is_directory() && NO_DIRECTORY.contains(&source.kind()) =>
+            {
+                Ok(Vec::new())
+            }
+            names => names,
+        }
     }
 
     /// Truncates a file to zero length.

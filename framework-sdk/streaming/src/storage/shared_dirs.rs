@@ -215,7 +215,7 @@ fn find_used_dir_among(
         };
         let is_sink = matches!(job.sink.target, SinkTarget::Files) && dir.path == job.sink.path;
         if names.iter().any(|name| is_used(name) || is_foreign_reservation(job, name))
-            || (is_sink && has_rolled_files(job, names))
+            || (is_sink && has_rolled_files(job, names)?)
         {
             return Ok(Some(dir.path));
         }
@@ -224,23 +224,23 @@ fn find_used_dir_among(
 }
 
 /// Returns whether the sink, which has the entries `names`, holds rolled files or would mix them with other partitions.
-fn has_rolled_files(job: &Job, mut names: Vec<String>) -> bool {
+fn has_rolled_files(job: &Job, mut names: Vec<String>) -> Result<bool, FileFault> {
     let is_rolled = |name: &String| Rolling::parse_file_number(name).is_some();
     if job.sink.rolling.is_some() {
-        return names.iter().any(|name| is_rolled(name) || name.contains('='));
+        return Ok(names.iter().any(|name| is_rolled(name) || name.contains('=')));
     }
 
     // The directories of batches may stand beside the job's input, and beside partitions that other programs wrote.
     if matches!(&job.source.input, Input::Files(source) if source.path.starts_with(&job.sink.path)) {
-        return false;
+        return Ok(false);
     }
     let mut dir = job.output_dir();
     for _ in 0..Rolling::MAX_PARTITION_COLUMNS {
         let Some(partition) = names.iter().find(|name| name.contains('=')) else { break };
         dir = dir.join(partition);
-        names = dir.list().unwrap_or_default();
+        names = dir.list_if_directory()?;
     }
-    names.iter().any(is_rolled)
+    Ok(names.iter().any(is_rolled))
 }
 
 /// Returns the first directory that lacks this sentinel file, or a missing source. Returns `None` if there is no name

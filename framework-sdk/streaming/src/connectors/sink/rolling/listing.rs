@@ -14,12 +14,7 @@ pub(crate) fn list_rolled_files(root: &StorageLocation) -> Result<Vec<(String, u
     let mut files = Vec::new();
     let mut pending = vec![String::new()];
     while let Some(prefix) = pending.pop() {
-        let dir = root.join(&prefix);
-        if dir.is_directory() && !dir.path.is_dir() {
-            continue;
-        }
-
-        for name in dir.list()? {
+        for name in root.join(&prefix).list_if_directory()? {
             if name.contains('=') {
                 pending.push(format!("{prefix}{name}/"));
             } else if let Some(number) = Rolling::parse_file_number(&name) {

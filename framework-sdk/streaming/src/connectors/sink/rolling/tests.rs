@@ -529,3 +529,22 @@ async fn an_interrupted_local_run_closes_its_files_and_can_delete_them() {
     assert!(LocalRun::delete(&job).unwrap());
     assert_eq!(job.output_dir().list().unwrap(), [".staging"]);
 }
+
+#[test]
+fn an_unreadable_partition_is_not_taken_for_an_empty_one() {
+    let fixture = Fixture::new(0);
+    let unrolled = Job::from_toml_str(&JOB.replace(", partition_by = ['k']", "")).unwrap();
+    let job = unrolled.with_base(fixture.dir.path()).unwrap();
+    let partition = job.sink.path.join("k=1");
+
+    fs::create_dir(&job.sink.path).unwrap();
+    fs::write(&partition, "not a directory").unwrap();
+    assert!(list_rolled_files(&job.output_dir()).unwrap().is_empty());
+    assert_eq!(shared_dirs::find_used_dir(&job).unwrap(), None);
+
+    // Not even root can read a link to itself.
+    fs::remove_file(&partition).unwrap();
+    std::os::unix::fs::symlink(&partition, &partition).unwrap();
+    assert!(list_rolled_files(&job.output_dir()).unwrap_err().to_string().contains("k=1"));
+    assert!(shared_dirs::find_used_dir(&job).unwrap_err().to_string().contains("k=1"));
+}

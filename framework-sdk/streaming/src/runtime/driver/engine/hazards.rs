@@ -1,5 +1,6 @@
 //! Hazards: changes and values that the job accepts, but after which readers of its output may get a wrong result.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::drift::is_resolved;
@@ -119,10 +120,16 @@ fn find_misread_column<'a>(old: &'a [Column], new: &[Column], is_positional: boo
 }
 
 /// Returns a file below `old` that is not at the same place below `new`. A directory that is gone has been moved.
-fn find_left_file(old: &Path, new: &Path) -> Option<PathBuf> {
+fn find_left_file(old: &Path, new: &Path) -> io::Result<Option<PathBuf>> {
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
-        for entry in old.join(&dir).read_dir().into_iter().flatten().flatten() {
+        let entries = match old.join(&dir).read_dir() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound || dir.ends_with("lost+found") => continue,
+            entries => entries?,
+        };
+
+        for entry in entries {
+            let entry = entry?;
             let name = entry.file_name();
             if name.to_string_lossy().starts_with(['.', '_']) || entry.path() == new {
                 continue;
@@ -131,20 +138,21 @@ fn find_left_file(old: &Path, new: &Path) -> Option<PathBuf> {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 dirs.push(dir.join(name));
             } else if !new.join(&dir).join(name).exists() {
-                return Some(entry.path());
+                return Ok(Some(entry.path()));
             }
         }
     }
-    None
+    Ok(None)
 }
 
 fn report_left_files(job: &Job, key: &str, old: &Path, new: &Path, problems: &ProblemTracker) {
-    if let Some(path) = find_left_file(old, new) {
-        let message = format!(
-            "`{key}` has changed, but the new directory lacks files of the old one, such as {}",
-            path.display()
-        );
-        let remedy = "move the files that belong in the result to the new directory";
-        problems.raise_until_dismissed(FILES_LEFT_BEHIND, &job.name, &message, remedy);
-    }
+    let finding = match find_left_file(old, new) {
+        Ok(None) => return,
+        Ok(Some(path)) => format!("the new directory lacks files of the old one, such as {}", path.display()),
+        Err(error) => format!("{} cannot be searched for remaining files: {error}", old.display()),
+    };
+
+    let message = format!("`{key}` has changed, but {finding}");
+    let remedy = "move the files that belong in the result to the new directory";
+    problems.raise_until_dismissed(FILES_LEFT_BEHIND, &job.name, &message, remedy);
 }

@@ -96,6 +96,23 @@ async fn input_that_stays_in_the_old_directory_is_a_problem() {
 }
 
 #[tokio::test]
+async fn an_unreadable_old_directory_is_a_problem() {
+    for (is_unreadable, expected) in [(true, "files_left_behind"), (false, "")] {
+        let fixture = Fixture::new();
+        fixture.run_until(&[], Point::Published, 1).await;
+
+        let old = fixture.dir.path().join("in");
+        fs::rename(&old, old.with_file_name("new")).unwrap();
+        if is_unreadable {
+            std::os::unix::fs::symlink(&old, &old).unwrap();
+        }
+
+        fixture.finish(&["source.path = 'new'"]).await.unwrap();
+        assert_eq!(list_problems(&fixture).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn a_register_table_has_one_row_for_each_value_of_its_changed_key() {
     let fixture = Fixture::new();
     let parity = "operators = [{ map = 'n % 2', as = 'odd' }]";
