@@ -16,7 +16,8 @@ use crate::language::job::{Conflict, Input, Job, Signature, SinkTarget};
 use crate::language::value::Column;
 use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
-use crate::storage::register::{REGISTER_KEY, Resumption, StoredJob};
+use crate::storage::register::{Resumption, StoredJob};
+use crate::tools::queries::read_register;
 
 /// Number of columns that one note names.
 const MAX_NAMED_COLUMNS: usize = 4;
@@ -177,8 +178,8 @@ impl ChangePlan {
 
 /// Reads the position of a job on a cluster. If its register has no signature, the last submission supplies it.
 pub(crate) async fn read_stored_job(client: &Client, name: &str) -> anyhow::Result<Option<StoredJob>> {
-    let register = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
-    let Some(mut stored) = StoredJob::parse(register.value()) else { return Ok(None) };
+    let stored: Option<StoredJob> = read_register(client, name).await?;
+    let Some(mut stored) = stored else { return Ok(None) };
     if stored.is_incomplete()
         && let Some(previous) = find_previous_spec(client, name).await?
     {

@@ -15,8 +15,9 @@ use crate::storage::dead_letters::{
     DeadLetterDirectory, DeadLetterIndex, INDEX_KEY, batch_prefix, extract_lines, find_purge_bound,
     parse_batch,
 };
-use crate::storage::register::{REGISTER_KEY, RegisterSummary};
+use crate::storage::register::RegisterSummary;
 use crate::storage::{StorageLocation, names};
+use crate::tools::queries::read_register;
 
 /// Sorts after every name of a state or output file.
 const ABOVE_ALL_BATCHES: &str = "z";
@@ -50,9 +51,7 @@ impl DeadLetterFiles {
     /// # Errors
     /// If the masters are unavailable, or this host cannot read `checkpoint.path`.
     pub async fn list(client: &Client, job: &Job) -> anyhow::Result<Self> {
-        let register =
-            client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
-        let register = RegisterSummary::parse(register.value()).unwrap_or_default();
+        let register: RegisterSummary = read_register(client, &job.name).await?;
         let batch = register.committed.batch;
         // The rows that PostgreSQL rejects are stored after their commit. A purge must not cover them before that.
         let end = if matches!(job.sink.target, SinkTarget::Postgres(_)) && !register.rejections_counted {

@@ -7,6 +7,7 @@
 //! change.rs         what a changed job file keeps of a position
 //! checkpoint.rs     an operator's access to dead letters and stored files
 //! watermark.rs      an operator's request to take the watermark back
+//! queries.rs        what these tools read from the masters
 //! backup_bucket.rs  S3 for the masters' backups
 //! command_line.rs   the command line of a program with user-defined functions
 //! ```
@@ -17,5 +18,6 @@ pub mod checkpoint;
 mod command_line;
 pub mod infer;
 pub mod local;
+mod queries;
 pub mod submit;
 pub mod watermark;

@@ -7,7 +7,8 @@ use tepui_sdk::tepui::operator::DriverSpec;
 use crate::language::job::{Job, Window};
 use crate::language::time::{format_rfc3339_ms, parse_rfc3339_ms};
 use crate::runtime::environment::{self, ResetRequest};
-use crate::storage::register::{REGISTER_KEY, RegisterSummary};
+use crate::storage::register::RegisterSummary;
+use crate::tools::queries::read_register;
 
 /// A reset that has been checked against the job's position.
 #[derive(Clone, Debug)]
@@ -96,20 +97,16 @@ impl WatermarkReset {
     /// # Errors
     /// If no leading master responds.
     pub async fn is_applied(&self, client: &Client) -> anyhow::Result<bool> {
-        Ok(read_register(client, &self.job.name).await?.watermark_reset.as_ref() == Some(&self.request.id))
+        let register: RegisterSummary = read_register(client, &self.job.name).await?;
+        Ok(register.watermark_reset.as_ref() == Some(&self.request.id))
     }
 }
 
 /// Keeps a request that a driver has accepted. It has no further effect, but an unchanged job would differ without it.
 pub(super) async fn inherit_reset(client: &Client, spec: &mut DriverSpec, text: &str) -> anyhow::Result<()> {
-    let accepted = read_register(client, spec.name()).await?.watermark_reset;
+    let accepted = read_register::<RegisterSummary>(client, spec.name()).await?.watermark_reset;
     if serde_json::from_str::<ResetRequest>(text).is_ok_and(|request| Some(request.id) == accepted) {
         environment::set(spec.command.get_or_insert_default(), environment::WATERMARK_RESET, text.to_owned());
     }
     Ok(())
-}
-
-async fn read_register(client: &Client, name: &str) -> anyhow::Result<RegisterSummary> {
-    let stored = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
-    Ok(RegisterSummary::parse(stored.value()).unwrap_or_default())
 }

@@ -10,6 +10,7 @@ use crate::runtime::environment;
 use crate::tools::change::{
     ChangePlan, PositionHolder, find_previous_spec, read_attached_signature, read_stored_job,
 };
+use crate::tools::queries::empty_if_refused;
 
 /// Checks that the job in `spec` can resume from its position, if it has one. Unlike [`prepare_change`], it cannot pass
 /// on what the register of a release lacks, and so accepts fewer changes of such a job.
@@ -75,7 +76,7 @@ fn ensure_accepted(name: &str, plan: &ChangePlan) -> anyhow::Result<()> {
 
 /// The driver of a release would stop at any change. A user who may not list the agents is not held up.
 async fn ensure_new_agents(client: &Client, name: &str) -> anyhow::Result<()> {
-    let agents = client.get_agents().await.unwrap_or_default().agents;
+    let agents = empty_if_refused(client.get_agents().await)?.agents;
     let Some(old) = agents.iter().find(|agent| agent.active() && agent.version() == OLD_AGENT_VERSION) else {
         return Ok(());
     };

@@ -7,23 +7,25 @@ use super::job_of;
 use crate::language::job::{Input, Job, Receiver, SinkTarget};
 use crate::runtime::savepoint::Savepoint;
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
+use crate::tools::queries::empty_if_refused;
 
 /// Returns a warning if a running stream listens on the port of `job`.
-pub(super) async fn describe_shared_port(client: &Client, job: &Job) -> Option<String> {
-    let Input::Received(own) = &job.source.input else { return None };
+pub(super) async fn describe_shared_port(client: &Client, job: &Job) -> anyhow::Result<Option<String>> {
+    let Input::Received(own) = &job.source.input else { return Ok(None) };
 
-    let drivers = client.get_drivers(None).await.ok()?;
+    let drivers = empty_if_refused(client.get_drivers(None).await)?;
     let running = drivers.iter().filter(|driver| is_active(driver));
     let other = running.filter_map(|driver| job_of(driver.spec.as_ref()?).ok()?).find(|other| {
         other.name != job.name
             && matches!(&other.source.input, Input::Received(theirs) if can_swap(own, theirs))
-    })?;
-    Some(format!(
+    });
+    let Some(other) = other else { return Ok(None) };
+    Ok(Some(format!(
         "stream {} also listens on port {}, so either job can acknowledge the other's records; change \
          `source.listen`, or have all HTTP senders name their job in the header `Tepui-Job`",
         other.name,
         own.listen.port()
-    ))
+    )))
 }
 
 fn is_active(driver: &Driver) -> bool {
@@ -45,24 +47,26 @@ pub(super) async fn describe_repeated_output(
     client: &Client,
     job: &Job,
     savepoint: &Savepoint,
-) -> Option<String> {
-    let (saved, saved_rows) = savepoint.saved_output()?;
+) -> anyhow::Result<Option<String>> {
+    let Some((saved, saved_rows)) = savepoint.saved_output() else { return Ok(None) };
     if saved.name == job.name || !appends_to_same_target(&saved.sink.target, &job.sink.target) {
-        return None;
+        return Ok(None);
     }
 
     let name = &saved.name;
-    let stored = client.state_get(name, REGISTER_KEY).await.ok()?;
-    let later_rows = RegisterSummary::parse(stored.value())?.totals.output_rows.saturating_sub(saved_rows);
-    let drivers = client.get_drivers(Some(name.as_str())).await.unwrap_or_default();
-    let is_running = drivers.iter().any(is_active);
-
-    (later_rows > 0 || is_running).then(|| {
+    Ok(has_continued(client, name, saved_rows).await?.then(|| {
         format!(
             "stream {name} has continued since the savepoint, and {} repeats those rows in the same sink",
             job.name
         )
-    })
+    }))
+}
+
+async fn has_continued(client: &Client, name: &str, saved_rows: u64) -> anyhow::Result<bool> {
+    let stored = empty_if_refused(client.state_get(name, REGISTER_KEY).await)?;
+    let Some(register) = RegisterSummary::parse(stored.value()) else { return Ok(false) };
+    let drivers = empty_if_refused(client.get_drivers(Some(name)).await)?;
+    Ok(register.totals.output_rows > saved_rows || drivers.iter().any(is_active))
 }
 
 fn appends_to_same_target(old: &SinkTarget, new: &SinkTarget) -> bool {
@@ -84,6 +88,10 @@ fn appends_to_same_target(old: &SinkTarget, new: &SinkTarget) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use tepui_sdk::testing::ScriptedMaster;
+
     use super::*;
 
     fn parse_job(listen: &str, sink: &str) -> Job {
@@ -105,6 +113,22 @@ mod tests {
         ] {
             assert_eq!(can_swap(&receiver(left), &receiver(right)), expected, "{left} {right}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_a_refusal_skips_the_search_for_overlaps() {
+        let master = ScriptedMaster::start().await.unwrap();
+        let client = Client::new([master.address()]).unwrap();
+        let job = parse_job("127.0.0.1:8088", "kind = 'stdout'");
+
+        master.on_tepui(|_, _| Err((403, "forbidden".to_owned())));
+        assert!(!has_continued(&client, "old", 0).await.unwrap());
+        assert_eq!(describe_shared_port(&client, &job).await.unwrap(), None);
+
+        master.stand_by(None);
+        let client = client.retry_timeout(Duration::ZERO);
+        has_continued(&client, "old", 0).await.unwrap_err();
+        describe_shared_port(&client, &job).await.unwrap_err();
     }
 
     #[test]

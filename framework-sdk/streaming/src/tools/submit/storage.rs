@@ -14,9 +14,10 @@ use super::{SubmitConflict, ensure_not_started, job_of};
 use crate::language::job::{CLUSTER_SCHEME, Job};
 use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
-use crate::storage::register::{REGISTER_KEY, RegisterSummary};
+use crate::storage::register::RegisterSummary;
 use crate::storage::shared_dirs;
 use crate::tools::checkpoint::is_purged;
+use crate::tools::queries::{empty_if_refused, read_register};
 
 /// The version that agents of releases 0.1.0 and 0.2.0 report. Their executable requires `checkpoint.path`.
 pub(super) const OLD_AGENT_VERSION: &str = "0.1.0";
@@ -36,8 +37,8 @@ pub async fn attach_savepoint(
     let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
     let savepoint = Savepoint::open(&dir).context("open the savepoint")?;
 
-    let stored = client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
-    let checked = match RegisterSummary::parse(stored.value()) {
+    let stored: Option<RegisterSummary> = read_register(client, &job.name).await?;
+    let checked = match stored {
         Some(register) if savepoint.is_move_of(job) => savepoint.check_move(job, &register),
         _ => {
             ensure_not_started(client, &job.name).await?;
@@ -67,7 +68,7 @@ pub async fn attach_savepoint(
         Err(error) => return Err(error).context("upload the savepoint"),
     }
 
-    if let Some(message) = Box::pin(describe_repeated_output(client, job, &savepoint)).await {
+    if let Some(message) = Box::pin(describe_repeated_output(client, job, &savepoint)).await? {
         environment::set(command, environment::REPEATED_OUTPUT, message.clone());
         warnings.push(message);
     }
@@ -118,8 +119,7 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     let savepoint =
         spec.command.as_ref().and_then(|command| environment::get(command, environment::SAVEPOINT));
     if savepoint.is_none() {
-        let stored = client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
-        ensure_same_storage(&job, &RegisterSummary::parse(stored.value()).unwrap_or_default())?;
+        ensure_same_storage(&job, &read_register(client, &job.name).await?)?;
     }
 
     if job.checkpoint.is_in_cluster()
@@ -144,7 +144,7 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     }
 
     // A user who may not list the agents gets every warning.
-    let agents = client.get_agents().await.unwrap_or_default().agents;
+    let agents = empty_if_refused(client.get_agents().await)?.agents;
     let mut hosts = BTreeSet::new();
     for agent in agents.iter().filter(|agent| agent.active()) {
         let host = agent.agent_info.as_ref().map_or("", |info| info.hostname());
@@ -161,7 +161,7 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     }
 
     let mut warnings = if hosts.len() == 1 { Vec::new() } else { list_sharing_warnings(&job, &[]) };
-    warnings.extend(Box::pin(describe_shared_port(client, &job)).await);
+    warnings.extend(Box::pin(describe_shared_port(client, &job)).await?);
     Ok(warnings)
 }
 
