@@ -10,7 +10,7 @@ fn main() -> io::Result<()> {
     embed_jvm_sources()
 }
 
-/// Generates the table of files that `src/jvm/sources.rs` includes.
+/// Generates the table of files that `src/commands/work/jvm/sources.rs` includes.
 fn embed_jvm_sources() -> io::Result<()> {
     println!("cargo::rerun-if-changed={JVM_DIR}");
     let mut files = Vec::new();

@@ -14,7 +14,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
 use crate::agent_client::AgentClient;
-use crate::commands::inspect::logs;
+use crate::resolve;
 
 /// How long to wait for a just-launched task to get a container ID from its agent and report it to the masters.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,10 +38,10 @@ impl ContainerClient {
     /// # Errors
     /// Fails if the task does not exist, has terminated, or does not start within ten seconds.
     pub(crate) async fn find(client: &Client, name: &str, framework: Option<&str>) -> anyhow::Result<Self> {
-        let task_id = logs::resolve_task_id(client, name, None).await?;
+        let task_id = resolve::resolve_task_id(client, name, None).await?;
         let deadline = Instant::now() + START_TIMEOUT;
         let (task, id) = loop {
-            let task = crate::resolve::find_task(client, &task_id, framework).await?;
+            let task = resolve::find_task(client, &task_id, framework).await?;
             let state = task.state();
             anyhow::ensure!(!state.is_terminal(), "task {task_id} is not running: {}", state.as_str_name());
             let status = task.statuses.iter().rev().find_map(|status| status.container_status.as_ref());
@@ -54,7 +54,7 @@ impl ContainerClient {
 
         let agent_id = task.agent_id.as_ref().map(|id| id.value()).unwrap_or_default();
         let agent =
-            AgentClient::new(client.caller(), agent_id, &logs::agent_address(client, agent_id).await?);
+            AgentClient::new(client.caller(), agent_id, &resolve::agent_address(client, agent_id).await?);
         let has_terminal = task.container.as_ref().is_some_and(|container| container.tty_info.is_some());
         Ok(Self::new(agent, id, has_terminal))
     }

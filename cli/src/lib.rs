@@ -25,16 +25,14 @@ pub mod demo;
 mod exit;
 mod files;
 mod fit;
-mod help;
-mod jvm;
 pub mod live;
 pub mod logging;
 pub mod output;
+mod program;
 mod refusal;
 mod resolve;
 mod rest;
 mod sandbox;
-mod settings;
 pub(crate) mod signals;
 mod terminal;
 mod watch;
@@ -42,7 +40,8 @@ mod watch;
 use std::process::ExitCode;
 
 pub use build_info::BuildInfo;
-pub use settings::command_line;
+use program::settings;
+pub use program::settings::command_line;
 pub use tepui_build_info::build_info;
 
 /// Parses this process's command line and runs the command.
@@ -68,7 +67,7 @@ pub fn main(build: BuildInfo) -> ExitCode {
     };
 
     let is_daemon = cli.command.is_daemon();
-    let code = match args::dispatch(cli) {
+    let code = match program::dispatch(cli) {
         Ok(code) => code,
         Err(error) if is_daemon => exit::handle_error(&error, output::queue_status),
         Err(error) => exit::handle_error(&error, output::print_status),

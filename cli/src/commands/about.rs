@@ -4,12 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::CommandFactory;
 use serde_json::{Value, json};
 use tepui_sdk::transport::Request;
 
 use crate::api::{self, to_text};
-use crate::args::{Cli, ClientArgs};
+use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
 #[derive(Debug, clap::Args)]
@@ -39,7 +38,7 @@ pub(crate) struct ManArgs {
 }
 
 pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode> {
-    let build = crate::BuildInfo::current();
+    let build = crate::build_info::BuildInfo::current();
     let own = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "git_sha": build.git_sha,
@@ -87,9 +86,8 @@ pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn print_completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn print_completions(args: &CompletionsArgs, all: &clap::Command) -> anyhow::Result<ExitCode> {
     // The generator would offer hidden commands, and panics if it cannot write.
-    let all = Cli::command();
     let mut visible = clap::Command::new("tepui")
         .version(env!("CARGO_PKG_VERSION"))
         .args(all.get_arguments())
@@ -101,9 +99,9 @@ pub(crate) fn print_completions(args: &CompletionsArgs) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn write_man_pages(ManArgs { dir }: &ManArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn write_man_pages(ManArgs { dir }: &ManArgs, all: clap::Command) -> anyhow::Result<ExitCode> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(crate::command_line(), dir))
+        .and_then(|()| clap_mangen::generate_to(all, dir))
         .with_context(|| format!("write the man pages to {}", dir.display()))?;
     output::print_status(&format!("wrote the man pages to {}", dir.display()));
     Ok(ExitCode::SUCCESS)

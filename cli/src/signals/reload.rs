@@ -6,9 +6,10 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::args::Command;
 use crate::logging::LogArgs;
-use crate::settings::{self, ParseError};
+
+/// Returns a server's flags as they are with the current settings file.
+pub(crate) type RereadFlags<A> = fn() -> anyhow::Result<A>;
 
 /// A server's signals.
 pub(crate) struct ServerSignals {
@@ -81,15 +82,6 @@ pub(crate) fn read_secret(path: Option<&Path>) -> anyhow::Result<Option<String>>
     let text =
         std::fs::read_to_string(path).with_context(|| format!("read the secret file {}", path.display()))?;
     Ok(Some(text.trim_start_matches('\u{feff}').trim().to_owned()))
-}
-
-/// Parses this process's command line with the current settings file.
-pub(crate) fn reread_settings() -> anyhow::Result<Command> {
-    match settings::parse(std::env::args_os()) {
-        Ok(cli) => Ok(cli.command),
-        Err(ParseError::Usage(error)) => Err(error.into()),
-        Err(ParseError::File(error)) => Err(error),
-    }
 }
 
 /// Fails if two sets of flags differ.

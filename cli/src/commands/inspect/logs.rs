@@ -14,7 +14,7 @@ use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
 use crate::output::print_status;
-use crate::resolve::{find_framework, find_task};
+use crate::resolve::{find_framework, find_task, resolve_task_id};
 use crate::sandbox::{SandboxFile, SandboxId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -158,38 +158,4 @@ async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
         out.write_all(&data)?;
         out.flush()?;
     }
-}
-
-/// Resolves a driver name to the task ID of the given or latest generation. Returns any other name unchanged.
-pub(crate) async fn resolve_task_id(
-    client: &Client,
-    name: &str,
-    generation: Option<u64>,
-) -> anyhow::Result<String> {
-    // An Apache Mesos master has no driver API.
-    let drivers = client.get_drivers(Some(name)).await.unwrap_or_default();
-    let Some(driver) = drivers.first() else { return Ok(name.to_owned()) };
-
-    if let Some(generation) = generation {
-        let mut attempts = driver.attempts.iter();
-        let attempt = attempts.find(|attempt| attempt.generation() == generation);
-        let known = attempt.and_then(|attempt| attempt.task_id.as_ref()).map(|id| id.value().to_owned());
-        return Ok(known.unwrap_or_else(|| format!("{name}.g{generation}")));
-    }
-
-    let current = driver.task_id.as_ref().map(|id| id.value().to_owned());
-    let last =
-        driver.attempts.last().and_then(|attempt| attempt.task_id.as_ref()).map(|id| id.value().to_owned());
-    current.or(last).with_context(|| format!("driver {name} has not been launched yet"))
-}
-
-/// Returns `host:port` of an agent.
-pub(crate) async fn agent_address(client: &Client, agent_id: &str) -> anyhow::Result<String> {
-    let agents = client.get_agents().await.context("get the agents")?;
-    let infos = agents.agents.iter().filter_map(|agent| agent.agent_info.as_ref());
-    let info = infos
-        .chain(&agents.recovered_agents)
-        .find(|info| info.id.as_ref().is_some_and(|id| id.value() == agent_id))
-        .with_context(|| format!("agent {agent_id} is no longer registered"))?;
-    Ok(tepui_proto::address::join(info.hostname(), info.port.unwrap_or(5051)))
 }

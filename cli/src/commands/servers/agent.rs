@@ -13,9 +13,9 @@ use tepui_sdk::environment::parse_masters;
 
 use super::master::offer_flags::parse_domain;
 use super::pull_flags::PullFlags;
-use crate::args::{Command, check_masters, parse_bytes, parse_duration};
+use crate::args::{check_masters, parse_bytes, parse_duration};
 use crate::logging::{LogArgs, SetVerbosity};
-use crate::signals::reload::{ServerSignals, ensure_unchanged, read_secret, reread_settings};
+use crate::signals::reload::{RereadFlags, ServerSignals, ensure_unchanged, read_secret};
 
 /// Flags of `tepui agent`.
 #[derive(Clone, Debug, clap::Args)]
@@ -231,11 +231,19 @@ struct TimerArgs {
 ///
 /// # Errors
 /// Fails if the agent cannot start or hits a fatal error.
-pub async fn run(args: AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    serve(&args, verbosity).await.inspect_err(|error| args.log.log_fatal(error))
+pub async fn run(
+    args: AgentArgs,
+    verbosity: SetVerbosity,
+    reread: RereadFlags<AgentArgs>,
+) -> anyhow::Result<ExitCode> {
+    serve(&args, verbosity, reread).await.inspect_err(|error| args.log.log_fatal(error))
 }
 
-async fn serve(args: &AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
+async fn serve(
+    args: &AgentArgs,
+    verbosity: SetVerbosity,
+    reread: RereadFlags<AgentArgs>,
+) -> anyhow::Result<ExitCode> {
     let mut signals = ServerSignals::listen().context("handle SIGHUP")?;
     let mut config = build_config(args)?;
     let secret = read_secret(args.secret_file.as_deref())?;
@@ -246,8 +254,7 @@ async fn serve(args: &AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<Exit
     let mut masters = args.masters.clone();
     let reload_until_terminated = async {
         while let Some(mut reload) = signals.next_reload(&args.log).await {
-            let settings = reread_settings().and_then(|command| {
-                let Command::Agent(mut new) = command else { return Ok(()) };
+            let settings = reread().and_then(|mut new| {
                 if new.masters != masters {
                     add_masters(&parse_masters(&new.masters))?;
                     tracing::info!(masters = new.masters, "added the masters of the settings file");
@@ -292,7 +299,7 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.pull = args.pull.to_options();
     config.network = args.network.to_options();
     config.log_file.clone_from(&args.log.log_file);
-    config.origin = crate::BuildInfo::current().origin();
+    config.origin = crate::build_info::BuildInfo::current().origin();
 
     let set = |to: &mut Duration, from: Option<Duration>| *to = from.unwrap_or(*to);
     set(&mut config.timers.reconnect_max, args.timers.registration_backoff_max);
@@ -344,13 +351,14 @@ fn build_isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::program::Command;
 
     #[test]
     fn flags_reach_the_configuration() {
         let line = "tepui agent --masters a:1,b:2 --work_dir /x --port 7 --resources cpus:1 --kill-grace 1secs \
              --authenticate_http_executors --jwt_secret_key /key --isolation posix/cpu,posix/mem \
              --switch_user=false --fetcher_cache_size 1MB";
-        let cli = crate::settings::parse(line.split(' ').map(Into::into)).unwrap();
+        let cli = crate::program::settings::parse(line.split(' ').map(Into::into)).unwrap();
         let Command::Agent(args) = cli.command else { panic!("not an agent") };
         let config = build_config(&args).unwrap();
         assert_eq!(config.masters, ["a:1", "b:2"]);
@@ -361,7 +369,7 @@ mod tests {
         assert_eq!((config.isolation.switch_user, config.fetcher_cache_bytes), (false, 1 << 20));
         let output_max = |flags: &str| {
             let line = format!("tepui agent --work_dir /x {flags}");
-            let cli = crate::settings::parse(line.split_whitespace().map(Into::into)).unwrap();
+            let cli = crate::program::settings::parse(line.split_whitespace().map(Into::into)).unwrap();
             let Command::Agent(args) = cli.command else { panic!("not an agent") };
             super::build_config(&args).unwrap().isolation.max_output_bytes
         };

@@ -26,9 +26,9 @@ use self::http_flags::HttpArgs;
 use self::offer_flags::OfferArgs;
 use self::removal_flags::RemovalArgs;
 use self::security_flags::SecurityArgs;
-use crate::args::{Command, parse_duration};
+use crate::args::parse_duration;
 use crate::logging::LogArgs;
-use crate::signals::reload::{ServerSignals, ensure_unchanged, read_secret, reread_settings};
+use crate::signals::reload::{RereadFlags, ServerSignals, ensure_unchanged, read_secret};
 
 /// Flags of `tepui master`.
 #[derive(Clone, Debug, clap::Args)]
@@ -219,11 +219,19 @@ impl RaftProfile {
 ///
 /// # Errors
 /// Fails if the master cannot start or hits a fatal error.
-pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    serve(&args, verbosity).await.inspect_err(|error| args.log.log_fatal(error))
+pub async fn run(
+    args: MasterArgs,
+    verbosity: SetVerbosity,
+    reread: RereadFlags<MasterArgs>,
+) -> anyhow::Result<ExitCode> {
+    serve(&args, verbosity, reread).await.inspect_err(|error| args.log.log_fatal(error))
 }
 
-async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
+async fn serve(
+    args: &MasterArgs,
+    verbosity: SetVerbosity,
+    reread: RereadFlags<MasterArgs>,
+) -> anyhow::Result<ExitCode> {
     let mut signals = ServerSignals::listen().context("handle SIGHUP")?;
     let mut config = build_config(args)?;
     let secret = read_secret(args.secret_file.as_deref())?;
@@ -266,10 +274,7 @@ async fn run_server(
             args.http.reload(&reloader, &mut reload);
             reload.check("--acls", args.security.reload_acls(&reloader).await);
             reload.check("--tls-cert", reloader.reload_certificate().map_err(Into::into));
-            let settings = reread_settings().and_then(|command| match command {
-                Command::Master(new) => ensure_unchanged(args, &new),
-                _ => Ok(()),
-            });
+            let settings = reread().and_then(|new| ensure_unchanged(args, &new));
             reload.check("the settings file", settings);
             reload.check_secret(args.secret_file.as_deref(), secret);
             reload.finish();
@@ -302,7 +307,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.join = args.join.clone();
     config.vote = !args.learner;
     config.cluster = args.cluster.clone();
-    config.origin = crate::BuildInfo::current().origin();
+    config.origin = crate::build_info::BuildInfo::current().origin();
     config.feature_level = args.feature_level.unwrap_or(config.feature_level);
     config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
 
@@ -364,10 +369,11 @@ fn milliseconds(duration: Option<Duration>, default: u64) -> anyhow::Result<u64>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::program::Command;
 
     fn parsed(line: &str) -> Config {
         let line = line.split_whitespace().map(Into::into);
-        let cli = crate::settings::parse(line).unwrap();
+        let cli = crate::program::settings::parse(line).unwrap();
         let Command::Master(args) = cli.command else { panic!("not a master") };
         build_config(&args).unwrap()
     }

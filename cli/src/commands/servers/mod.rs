@@ -1,7 +1,6 @@
 //! Commands that run and configure masters and agents, and the processes that an agent starts.
 
 pub mod agent;
-pub mod config;
 pub mod doctor;
 pub mod executor;
 pub mod local;

@@ -3,6 +3,7 @@
 pub mod drivers;
 pub mod flink;
 pub mod job;
+pub(crate) mod jvm;
 pub mod run;
 pub mod spark;
 pub mod stream;

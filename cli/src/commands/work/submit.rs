@@ -335,11 +335,11 @@ impl SubmitFlags {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Command;
+    use crate::program::Command;
 
     fn spec(line: &[&str]) -> DriverSpec {
         let line = ["tepui", "submit"].iter().chain(line).map(Into::into);
-        let Command::Submit(args) = crate::settings::parse(line).unwrap().command else {
+        let Command::Submit(args) = crate::program::settings::parse(line).unwrap().command else {
             panic!("not a submission")
         };
         command_spec(&args).unwrap()
@@ -366,6 +366,6 @@ mod tests {
         assert_eq!((more.name(), more.lease_ms, more.supervise.unwrap().policy), ("n", Some(5_000), None));
         assert_eq!(more.labels, [final_exit::label(&[2, 65])]);
         let success = ["tepui", "submit", "--final-exit", "0", "--", "true"].map(Into::into);
-        assert!(crate::settings::parse(success).is_err(), "exit code 0 is not a failure");
+        assert!(crate::program::settings::parse(success).is_err(), "exit code 0 is not a failure");
     }
 }

@@ -7,8 +7,8 @@ use tepui_proto::ids;
 use tepui_sdk::tepui::operator::DriverSpec;
 
 use super::plan::DriverSettings;
+use crate::commands::work::jvm::{DriverArgs, engine_of};
 use crate::commands::work::spark::placement::{find_refusal, to_role};
-use crate::jvm::{DriverArgs, engine_of};
 use crate::output::print_status;
 
 /// Sets `--name` and `--role` unless they are given, and reports what becomes of their settings.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::commands::work::drivers;
-use crate::jvm::engine_of;
+use crate::commands::work::jvm::engine_of;
 
 /// Label of the driver that tells one submission of a name from the next.
 pub(super) const SUBMISSION_LABEL: &str = "tepui.flink.submission";

@@ -14,7 +14,7 @@ use tepui_std_ext::text::format_count;
 use super::job::{FlinkJob, JobRecord, RunState};
 use super::settings::parse_location;
 use crate::args::{ClientArgs, parse_duration};
-use crate::jvm::web_ui_url;
+use crate::commands::work::jvm::web_ui_url;
 use crate::output;
 
 pub(super) const MAX_TASK_MANAGERS: i64 = 10_000;

@@ -28,7 +28,7 @@ mod uploads;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::jvm::{Engine, Installation};
+use crate::commands::work::jvm::{Engine, Installation};
 pub(crate) use run_flags::expand_short_flags;
 
 const FLINK: Engine = Engine {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::program::Program;
-use crate::jvm::{Installation, Jdk};
+use crate::commands::work::jvm::{Installation, Jdk};
 
 /// `Exit.FAILED` of the plugin.
 pub(super) const FAILED_EXIT_CODE: u8 = 65;

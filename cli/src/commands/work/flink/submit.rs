@@ -18,10 +18,10 @@ use super::script::Statement;
 use super::settings::{parse_location, parse_setting};
 use super::uploads::Uploads;
 use crate::commands::work::drivers;
+use crate::commands::work::jvm::hadoop::{self, HadoopConfig};
+use crate::commands::work::jvm::image::PullPolicy;
+use crate::commands::work::jvm::{DriverArgs, Installation, Submission, add_variable};
 use crate::files::LocalFile;
-use crate::jvm::hadoop::{self, HadoopConfig};
-use crate::jvm::image::PullPolicy;
-use crate::jvm::{DriverArgs, Installation, Submission, add_variable};
 use crate::output;
 
 const PLAN_FILE: &str = "tepui-flink.json";

@@ -203,11 +203,13 @@ pub(crate) fn command(arguments: &[String], variables: &[String]) -> anyhow::Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Command;
+    use crate::program::Command;
 
     fn parse_spec(line: &[&str]) -> anyhow::Result<TaskSpec> {
         let line = ["tepui", "run"].iter().chain(line).map(Into::into);
-        let Command::Run(args) = crate::settings::parse(line).unwrap().command else { panic!("not a run") };
+        let Command::Run(args) = crate::program::settings::parse(line).unwrap().command else {
+            panic!("not a run")
+        };
         TaskSpec::new(&args)
     }
 
@@ -219,7 +221,7 @@ mod tests {
             "agent --work-dir a --master zk://a",
         ] {
             assert!(
-                crate::settings::parse(format!("tepui {line}").split(' ').map(Into::into)).is_err(),
+                crate::program::settings::parse(format!("tepui {line}").split(' ').map(Into::into)).is_err(),
                 "{line}"
             );
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 
-use crate::jvm::hadoop::{DIR_VARIABLES, HadoopConfig};
+use crate::commands::work::jvm::hadoop::{DIR_VARIABLES, HadoopConfig};
 
 const ENV_SCRIPT: &str = "spark-env.sh";
 const ENV_SCRIPT_TIMEOUT: Duration = Duration::from_secs(20);

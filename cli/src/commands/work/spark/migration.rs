@@ -11,8 +11,8 @@ use anyhow::{Context, bail, ensure};
 use super::placement::{self, Attributes, ClusterFacts, QUEUE};
 use super::properties::Properties;
 use super::uploads::{self, Uploads};
-use crate::jvm::DriverArgs;
-use crate::jvm::image::PullPolicy;
+use crate::commands::work::jvm::DriverArgs;
+use crate::commands::work::jvm::image::PullPolicy;
 
 const PREFIXES: [&str; 3] = ["spark.kerberos.", "spark.kubernetes.", "spark.yarn."];
 const MESOS_IMAGE: &str = "spark.mesos.executor.docker.image";

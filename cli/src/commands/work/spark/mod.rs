@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 pub(crate) use self::job::install_application;
-use crate::jvm::{Engine, Installation};
+use crate::commands::work::jvm::{Engine, Installation};
 use crate::output;
 
 const SPARK: Engine = Engine {

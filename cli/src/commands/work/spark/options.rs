@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::placement::QUEUE;
 use super::properties::Properties;
-use crate::jvm::text_file;
+use crate::commands::work::jvm::text_file;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Options of spark-submit")]

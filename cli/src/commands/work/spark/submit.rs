@@ -19,8 +19,8 @@ use super::placement::ClusterFacts;
 use super::properties::Properties;
 use super::uploads::{ARCHIVES, Uploads};
 use crate::commands::work::drivers;
-use crate::jvm::image::PullPolicy;
-use crate::jvm::{DriverArgs, Installation, Submission, add_variable, hadoop};
+use crate::commands::work::jvm::image::PullPolicy;
+use crate::commands::work::jvm::{DriverArgs, Installation, Submission, add_variable, hadoop};
 use crate::output;
 
 const START_SCRIPT: &str =

@@ -9,7 +9,7 @@ use super::host::SubmittingHost;
 use super::placement::{Attributes, ClusterFacts};
 use super::properties::Properties;
 use super::submit::{SETTINGS_FILE, SubmitArgs, Surroundings, mark_first_generation};
-use crate::jvm::{DriverArgs, Submission};
+use crate::commands::work::jvm::{DriverArgs, Submission};
 
 #[derive(Parser)]
 struct CommandLine {

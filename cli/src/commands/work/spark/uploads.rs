@@ -11,8 +11,8 @@ use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
 
 use super::properties::Properties;
+use crate::commands::work::jvm::text_file;
 use crate::files::LocalFile;
-use crate::jvm::text_file;
 
 const SANDBOX: &str = "/proc/self/cwd";
 pub(super) const ARCHIVES: &str = "spark.archives";

@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 
 use crate::agent_client::AgentClient;
 use crate::api;
-use crate::commands::inspect::logs::agent_address;
 use crate::commands::work::job::target::UNEXPECTED_RESPONSE;
 use crate::output::{megabytes, print_status};
+use crate::resolve::agent_address;
 
 const PATH: &str = "/tepui/v1/volumes";
 const CHUNK_BYTES: usize = 256 << 10;

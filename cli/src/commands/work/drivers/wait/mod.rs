@@ -26,7 +26,7 @@ use self::tracker::{End, EndState, Event, OnUpdate, Tracker};
 use super::reports;
 use crate::api;
 use crate::args::{ClientArgs, parse_duration};
-use crate::jvm::engine_of;
+use crate::commands::work::jvm::engine_of;
 use crate::output::{self, Format, print_status};
 
 /// A deposed leader could otherwise show the end of an earlier submission.

@@ -11,7 +11,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 
 use super::settings::ensure_settable_in_script;
-use crate::jvm::text_file;
+use crate::commands::work::jvm::text_file;
 use lexer::Token;
 
 #[derive(Debug, Serialize)]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::split;
-use crate::jvm::text_file::decode;
+use crate::commands::work::jvm::text_file::decode;
 
 fn parse(bytes: impl AsRef<[u8]>) -> Value {
     json!(split(&decode(bytes.as_ref()).unwrap()).unwrap())

@@ -1,6 +1,6 @@
 //! Settings resolution. In order of precedence: the command line, the environment, the settings file, the default.
 //!
-//! Extends the flags declared in `args.rs` and `commands/` with an underscore alias, an environment variable (for the
+//! Extends the flags declared in `definition.rs` and `commands/` with an underscore alias, an environment variable (for the
 //! servers' flags) and the value from the settings file.
 
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-use crate::args::Cli;
+use super::Cli;
 
 /// Commands whose flags can come from `TEPUI_<COMMAND>_<FLAG>` and from a table of the settings file.
 pub(crate) const SERVERS: [&str; 2] = ["master", "agent"];
@@ -31,9 +31,19 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli
     Cli::from_arg_matches(&matches).map_err(ParseError::Usage)
 }
 
+/// Parses the flags of this process's subcommand with the current settings file.
+pub(super) fn reread<A: FromArgMatches>() -> anyhow::Result<A> {
+    let matches = matches(&Vec::from_iter(std::env::args_os())).map_err(|error| match error {
+        ParseError::Usage(error) => error.into(),
+        ParseError::File(error) => error,
+    })?;
+    let (_, flags) = matches.subcommand().context("no server given")?;
+    Ok(A::from_arg_matches(flags)?)
+}
+
 /// Returns the definition of the whole command line, with all aliases and environment variables.
 pub fn command_line() -> clap::Command {
-    crate::help::group_commands(add_aliases_and_env(Cli::command(), None))
+    super::help::group_commands(add_aliases_and_env(Cli::command(), None))
 }
 
 pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> {
@@ -51,7 +61,7 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> 
     };
     command
         .try_get_matches_from(arguments)
-        .map_err(|error| ParseError::Usage(crate::help::suggest_job_command(error, arguments)))
+        .map_err(|error| ParseError::Usage(super::help::suggest_job_command(error, arguments)))
 }
 
 fn read(path: &PathBuf) -> anyhow::Result<toml::Table> {

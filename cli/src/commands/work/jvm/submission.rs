@@ -325,7 +325,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::jvm::installation::tests::locate;
+    use crate::commands::work::jvm::installation::tests::locate;
 
     #[derive(Parser)]
     struct CommandLine {

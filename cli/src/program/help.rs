@@ -53,7 +53,7 @@ pub(crate) fn suggest_job_command(mut error: clap::Error, arguments: &[OsString]
     }
     let Some(name) = arguments.get(1).and_then(|name| name.to_str()) else { return error };
 
-    let tepui = crate::command_line();
+    let tepui = crate::program::settings::command_line();
     let is_job_command = tepui.find_subcommand("job").is_some_and(|job| job.find_subcommand(name).is_some());
     if is_job_command && tepui.find_subcommand(name).is_none() {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(format!("tepui job {name}")));
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn every_visible_command_is_in_exactly_one_group() {
-        let mut tepui = crate::command_line();
+        let mut tepui = crate::program::settings::command_line();
         tepui.build();
         let visible = tepui.get_subcommands().filter(|command| !command.is_hide_set());
         let mut commands: Vec<&str> = visible.map(clap::Command::get_name).collect();

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use super::settings;
 use crate::output::{self, Format, Table};
-use crate::settings;
 
 /// Flags of `tepui config`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
 }
@@ -43,7 +43,7 @@ struct ShowArgs {
 ///
 /// # Errors
 /// Fails if the settings file is invalid.
-pub fn run(args: ConfigArgs, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: ConfigArgs, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
     let ConfigCommand::Show(args) = args.command;
     let file = args.file.or(config);
     let settings = settings::explain(&args.server, file.as_ref(), &args.further)?;

@@ -188,7 +188,7 @@ fn is_intact(jar: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jvm::installation::tests::locate;
+    use crate::commands::work::jvm::installation::tests::locate;
 
     #[test]
     fn a_missing_truncated_or_corrupt_jar_is_not_reused() {
