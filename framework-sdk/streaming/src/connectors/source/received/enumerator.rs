@@ -253,8 +253,10 @@ impl WalEnumerator {
 
     /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
-        let listing = list_wals(&self.client).await.ok()?;
-        self.describe_outage(&listing)
+        match list_wals(&self.client).await {
+            Ok(listing) => self.describe_outage(&listing),
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
@@ -651,5 +653,18 @@ mod tests {
             let outage = create_enumerator(copies).describe_outage(&list_servers(reachable, unreachable));
             assert_eq!(outage.is_some(), is_stalled, "{copies} copies, {reachable} up, {unreachable} down");
         }
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_list_of_receivers_is_an_outage() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("receivers"), "not a directory").unwrap();
+        let text = "name = 'a'\ncheckpoint.path = '.'\nsink.kind = 'stdout'\n\
+                    source = { kind = 'http', listen = '127.0.0.1:0', columns = [{ name = 'n' }] }";
+        let job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
+        let Input::Received(receiver) = &job.source.input else { panic!("the job has no receivers") };
+
+        let outage = WalEnumerator::new(&job, receiver).check_availability().await;
+        assert!(outage.unwrap().contains("receivers"));
     }
 }
