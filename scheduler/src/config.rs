@@ -3,6 +3,8 @@
 //! This is plain data. Reading flags, environment variables and files is left to the CLI.
 
 mod addresses;
+pub(crate) mod backup;
+pub(crate) mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,10 +24,11 @@ use tepui_scheduler_core::rate_limits::RateLimits;
 use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
 pub use self::addresses::MasterAddress;
-use crate::artifacts::ArtifactLimits;
-use crate::offline::RAFT_DIR;
+use self::backup::BackupSchedule;
+use self::security::SecurityConfig;
+use crate::gateway::Gateway;
+use crate::layout::RAFT_DIR;
 use crate::secret::Secret;
-use crate::security::SecurityConfig;
 
 /// With a shorter one, a single TCP retransmission could restart a driver.
 const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -286,9 +289,9 @@ pub struct Config {
     /// Bounds on the checkpoints of streams.
     pub checkpoints: CheckpointLimits,
     /// Scheduled backups, if any.
-    pub backups: Option<crate::BackupSchedule>,
+    pub backups: Option<BackupSchedule>,
     /// The handlers of the resource routes. Without them, those routes return 404.
-    pub gateway: Option<Arc<dyn crate::Gateway>>,
+    pub gateway: Option<Arc<dyn Gateway>>,
     /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
     pub inject_divergence: Arc<AtomicBool>,
@@ -546,6 +549,26 @@ pub(crate) struct ProcessInfo {
 impl ProcessInfo {
     pub(crate) fn is_on_loopback(&self) -> bool {
         self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+}
+
+/// Limits of one master's artifact store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArtifactLimits {
+    /// Maximum size of one artifact.
+    pub file_bytes: u64,
+    /// Maximum size of all artifacts.
+    pub total_bytes: u64,
+    /// Maximum number of artifacts.
+    pub count: usize,
+    /// How long an artifact is kept after its last upload, download or reference.
+    pub grace: Duration,
+}
+
+impl Default for ArtifactLimits {
+    fn default() -> Self {
+        Self { file_bytes: 1 << 30, total_bytes: 10 << 30, count: 10_000, grace: Duration::from_hours(24) }
     }
 }
 

@@ -4,12 +4,30 @@
 //! Sockets, clocks and async tasks live here. All decisions about agents, frameworks, offers, tasks and drivers are
 //! made in the core.
 //!
+//! The layers, from the lowest. A module imports only those listed before it, which `tests/tidy` checks.
+//!
+//! ```text
+//! layout, priority, secret, gateway    file names, thread priority, the cluster secret, the hook for resource routes
+//! acls, rate_limits, config, settings  the configuration, and what the core and the Raft store get of it
+//! replication/, security/              the applied state and this master's role; keys, certificates, the audit log
+//! artifacts/, checkpoints/             files that masters replicate outside the log
+//! view/, dns/, stats/                  what is derived from the registry: the read model, the zone, counters
+//! runtime/                             the event loop around the core, the state machine, event streams
+//! node                                 handles to all of the above
+//! clock/, backup/, copy_check/,        services of a running master
+//!   security_admin/, monitor/
+//! http/                                routes and handlers
+//! offline/, server/                    entry points: disaster recovery; startup and shutdown
+//! ```
+//!
+//! A call takes this path:
+//!
 //! ```text
 //!   http/ ──▶ runtime/handle ──▶ runtime/event_loop ──▶ core::Master
 //!     ▲                               │  effects
 //!     │                               ├──▶ runtime/streams (frameworks, agents)
 //!     │                               └──▶ raft-store ──▶ runtime/registrar ──▶ core::Registry
-//!     └────────── runtime/applied_state ◀─────────────────────────┘
+//!     └────── replication/applied_state ◀─────────────────────────┘
 //! ```
 
 mod acls;
@@ -20,31 +38,39 @@ mod clock;
 mod config;
 mod copy_check;
 mod dns;
+mod gateway;
 mod http;
+mod layout;
 mod monitor;
+mod node;
 pub mod offline;
 mod priority;
 mod rate_limits;
+mod replication;
 mod runtime;
 mod secret;
 pub mod security;
+mod security_admin;
 mod server;
 mod settings;
 mod stats;
 mod view;
 
 pub use acls::parse_acls;
-pub use artifacts::ArtifactLimits;
-pub use backup::{BackupContent, BackupDirectory, BackupSchedule, BackupTarget};
+pub use config::ArtifactLimits;
+pub use config::backup::{BackupContent, BackupDirectory, BackupSchedule, BackupTarget};
+pub use config::security::SecurityConfig;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
-pub use http::gateway::{Gateway, GatewayRequest, GatewayResponse};
+pub use gateway::{Gateway, GatewayRequest, GatewayResponse};
 pub use http::route_paths;
 pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;
+pub use server::error::ServerError;
 pub use server::rejoin::{RejoinError, RejoinRequest};
-pub use server::{Addresses, Server, ServerError};
+pub use server::reloader::Reloader;
+pub use server::{Addresses, Server};
 pub use tepui_scheduler_core::allocator::Sorter;
 pub use tepui_scheduler_core::authorization::Action;
 pub use tepui_scheduler_core::rate_limits::RateLimits;

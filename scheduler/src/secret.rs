@@ -2,7 +2,12 @@
 
 use std::fmt;
 
+use hyper::header::HeaderValue;
+use hyper::{HeaderMap, StatusCode};
 use sha2::{Digest, Sha256};
+use tepui_http::HttpError;
+
+const SECRET_HEADER: &str = "tepui-cluster-secret";
 
 /// A secret string. Its `Debug` output is redacted so that it cannot reach a log.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,6 +40,17 @@ impl Secret {
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
+    }
+}
+
+/// Rejects a request that does not present the cluster secret.
+pub(crate) fn check_secret(secret: Option<&Secret>, headers: &HeaderMap) -> Result<(), HttpError> {
+    let Some(secret) = secret else { return Ok(()) };
+    let presented = headers.get(SECRET_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
+    if secret.matches(presented) {
+        Ok(())
+    } else {
+        Err(HttpError::new(StatusCode::FORBIDDEN, "the cluster secret is missing or wrong"))
     }
 }
 

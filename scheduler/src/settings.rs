@@ -8,7 +8,7 @@ use tepui_raft_store::Peer;
 use tepui_scheduler_core::allocator::{Minimums, Options};
 
 use crate::config::Config;
-use crate::offline::RAFT_DIR;
+use crate::layout::RAFT_DIR;
 use crate::rate_limits;
 
 /// Represents "never" in cluster time, yet is small enough to add to a timestamp without overflow.

@@ -33,7 +33,7 @@ const MAY_RENAME: [&str; 18] = [
     // Files that exist already, or that a library writes.
     "sink/files.rs",
     "local/run_dir.rs",
-    "access/audit.rs",
+    "security/audit.rs",
     "log/open.rs",
     "membership/rejoin.rs",
     // Files that arrive in pieces, and are verified or locked before they get their name.

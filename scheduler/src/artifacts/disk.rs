@@ -18,10 +18,10 @@ use tepui_proto::artifact::{ArtifactHasher, ArtifactId};
 use tepui_std_ext::fs::sync_dir;
 use tepui_std_ext::sync::lock;
 
+use super::ArtifactError;
 use super::owners::ArtifactOwners;
 use super::retention::StoredCopy;
-use super::{ArtifactError, ArtifactLimits};
-use crate::config::Config;
+use crate::config::{ArtifactLimits, Config};
 
 const WRITE_STEP_BYTES: usize = 1 << 20;
 const READ_STEP_BYTES: u64 = 256 << 10;

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::retention::{References, find_references, select_garbage};
 use super::{ArtifactError, ArtifactStore, run_blocking};
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of repairs after one sweep. They are chosen at random, so that lost artifacts starve no others.

@@ -30,7 +30,6 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use tepui_proto::artifact::ArtifactId;
 use tepui_raft_store::NodeId;
@@ -45,8 +44,8 @@ pub(crate) use self::error::ArtifactError;
 pub(crate) use self::owners::{RoleBounds, find_uploader_role};
 pub(crate) use self::replication::Durability;
 pub(crate) use self::retention::find_references;
-use crate::config::Config;
-use crate::runtime::replica::Replica;
+use crate::config::{ArtifactLimits, Config};
+use crate::replication::replica::Replica;
 use crate::secret::Secret;
 
 /// Name of the store in a master's work directory.
@@ -56,26 +55,6 @@ const MAX_DOWNLOADS: usize = 16;
 /// Maximum number of artifacts that are verified, or copied from other masters, at once.
 const MAX_COPIES: usize = 4;
 const MAX_QUORUM_CHECKS: usize = 256;
-
-/// Limits of one master's artifact store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ArtifactLimits {
-    /// Maximum size of one artifact.
-    pub file_bytes: u64,
-    /// Maximum size of all artifacts.
-    pub total_bytes: u64,
-    /// Maximum number of artifacts.
-    pub count: usize,
-    /// How long an artifact is kept after its last upload, download or reference.
-    pub grace: Duration,
-}
-
-impl Default for ArtifactLimits {
-    fn default() -> Self {
-        Self { file_bytes: 1 << 30, total_bytes: 10 << 30, count: 10_000, grace: Duration::from_hours(24) }
-    }
-}
 
 /// The artifact store of one master.
 pub(crate) struct ArtifactStore {

@@ -17,8 +17,9 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Preset, is_policy_role};
 use tepui_std_ext::sync::lock;
 
+use super::ArtifactError;
 use super::retention::{References, StoredCopy, select_garbage};
-use super::{ArtifactError, ArtifactLimits};
+use crate::config::ArtifactLimits;
 
 const DIRECTORY: &str = "artifact-owners";
 /// How long an owner is kept without its artifact, which this master may still be copying.

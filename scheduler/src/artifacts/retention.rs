@@ -9,7 +9,7 @@ use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::DURABILITY_LEVEL;
 
-use super::ArtifactLimits;
+use crate::config::ArtifactLimits;
 
 /// The grace period while space is short. It still covers the time from an upload to its submission.
 const SHORT_GRACE: Duration = Duration::from_mins(15);

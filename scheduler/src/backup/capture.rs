@@ -16,7 +16,7 @@ use super::archive::ArchiveWriter;
 use super::{StoredFile, find_checkpoint_owners};
 use crate::artifacts::{ArtifactError, find_references};
 use crate::checkpoints::{CollectionPause, SyncReport};
-use crate::http::App;
+use crate::node::Node;
 
 /// Limits how long a slow client can keep this master from deleting checkpoint files.
 const MAX_COLLECTION_PAUSE: Duration = Duration::from_hours(1);
@@ -100,27 +100,27 @@ impl CapturedBackup {
 }
 
 /// Captures a backup with files. It needs no quorum.
-pub(crate) async fn capture(app: &App) -> Result<CapturedBackup, CaptureError> {
-    app.checkpoints.verify_live().await.map_err(|refusal| CaptureError::Verify(refusal.to_string()))?;
+pub(crate) async fn capture(node: &Node) -> Result<CapturedBackup, CaptureError> {
+    node.checkpoints.verify_live().await.map_err(|refusal| CaptureError::Verify(refusal.to_string()))?;
 
     for _ in 1..MAX_ATTEMPTS {
-        match try_capture(app).await {
+        match try_capture(node).await {
             Err(CaptureError::Outdated | CaptureError::MissingCheckpoints(..)) => {}
             result => return result,
         }
     }
-    try_capture(app).await
+    try_capture(node).await
 }
 
-async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
-    let pause = app.checkpoints.pause_collection(MAX_COLLECTION_PAUSE).await;
+async fn try_capture(node: &Node) -> Result<CapturedBackup, CaptureError> {
+    let pause = node.checkpoints.pause_collection(MAX_COLLECTION_PAUSE).await;
     // This leaves little to fetch after the snapshot, when the other masters may be about to delete it.
-    app.checkpoints.sync_for(&app.applied_state.latest().registry).await;
+    node.checkpoints.sync_for(&node.applied_state.latest().registry).await;
 
-    let before = app.applied_state.latest();
-    let (snapshot, report) = snapshot_and_sync(app, &before.registry).await?;
+    let before = node.applied_state.latest();
+    let (snapshot, report) = snapshot_and_sync(node, &before.registry).await?;
     let mut backup = CapturedBackup::without_files(snapshot);
-    let after = app.applied_state.latest();
+    let after = node.applied_state.latest();
     let owners = find_checkpoint_owners(&before.registry);
     if owners != find_checkpoint_owners(&after.registry) {
         return Err(CaptureError::Outdated);
@@ -146,9 +146,9 @@ async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
             ));
         }
         for id in
-            app.checkpoints.list_live(&before.registry).into_iter().filter(|id| !report.lost.contains(id))
+            node.checkpoints.list_live(&before.registry).into_iter().filter(|id| !report.lost.contains(id))
         {
-            let path = app.checkpoints.path_of(&id);
+            let path = node.checkpoints.path_of(&id);
             backup.checkpoint_files.push((StoredFile::Checkpoint(id), path));
         }
         if !pause.is_held() {
@@ -159,36 +159,36 @@ async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
 
     let mut ids = find_references(&before.registry);
     ids.extend(find_references(&after.registry));
-    backup.artifacts = capture_artifacts(app, Vec::from_iter(ids)).await?;
+    backup.artifacts = capture_artifacts(node, Vec::from_iter(ids)).await?;
     Ok(backup)
 }
 
 /// Takes a snapshot, and runs a repair pass that starts after its last entry. The two overlap if they can, because the
 /// other masters delete files while a large snapshot is written.
-async fn snapshot_and_sync(app: &App, registry: &Registry) -> Result<(Backup, SyncReport), SnapshotError> {
+async fn snapshot_and_sync(node: &Node, registry: &Registry) -> Result<(Backup, SyncReport), SnapshotError> {
     let early_pass = async {
         tokio::time::sleep(FREEZE_DELAY).await;
-        let started_after = app.replica.status().applied_index;
-        (started_after, app.checkpoints.sync_for(registry).await)
+        let started_after = node.replica.status().applied_index;
+        (started_after, node.checkpoints.sync_for(registry).await)
     };
-    let (snapshot, (started_after, report)) = tokio::join!(app.replica.backup(), early_pass);
+    let (snapshot, (started_after, report)) = tokio::join!(node.replica.backup(), early_pass);
     let snapshot = snapshot?;
 
     if started_after >= snapshot.info().last.map(|last| last.index) {
         return Ok((snapshot, report));
     }
-    Ok((snapshot, app.checkpoints.sync_for(registry).await))
+    Ok((snapshot, node.checkpoints.sync_for(registry).await))
 }
 
 async fn capture_artifacts(
-    app: &App,
+    node: &Node,
     ids: Vec<ArtifactId>,
 ) -> Result<Vec<(StoredFile, PathBuf)>, CaptureError> {
-    let mut failures = app.artifacts.sync(ids.clone()).await;
+    let mut failures = node.artifacts.sync(ids.clone()).await;
     let mut files = Vec::new();
     for id in ids {
         match failures.remove(&id) {
-            None => files.push((StoredFile::Artifact(id), app.artifacts.disk.path(id))),
+            None => files.push((StoredFile::Artifact(id), node.artifacts.disk.path(id))),
             // Any user can name an artifact that no master has. Verifying the backup reports it.
             Some(ArtifactError::Missing | ArtifactError::Unavailable(_)) => {}
             Some(error) => return Err(CaptureError::MissingArtifact(id, error)),

@@ -7,7 +7,7 @@
 //! coverage      what a backup cannot cover
 //! schedule      the leader takes backups at an interval
 //! series        the scheduled backups of one cluster: names, verification and retention
-//! target        where they go
+//! summary       verification of an archive, and what it holds
 //! ```
 //!
 //! `offline` restores them.
@@ -18,13 +18,11 @@ mod coverage;
 mod schedule;
 mod series;
 mod stored_file;
-mod target;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use capture::{CapturedBackup, capture};
 pub(crate) use coverage::Coverage;
-pub use schedule::BackupSchedule;
 pub(crate) use schedule::{ScheduleStatus, follow_schedule};
 pub(crate) use stored_file::{StoredFile, find_checkpoint_owners};
-pub use target::{BackupContent, BackupDirectory, BackupTarget};

@@ -1,7 +1,7 @@
 //! Scheduled backups: the leader writes one at an interval, verifies it, and only then removes the oldest.
 
 use std::io::{self, Write};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tepui_std_ext::clock::unix_time_ms;
@@ -10,24 +10,15 @@ use tokio::sync::oneshot;
 
 use super::capture::{CaptureError, capture};
 use super::series::{BackupId, BackupSeries, SeriesError, VerifiedBackup};
-use super::target::BackupTarget;
-use crate::http::App;
-use crate::runtime::role::Role;
+use crate::config::backup::BackupSchedule;
+use crate::node::Node;
+use crate::replication::role::Role;
 
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// An attempt is reported once it has run for an interval, within these bounds.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_hours(1);
-
-/// Settings of scheduled backups.
-#[derive(Clone, Debug)]
-pub struct BackupSchedule {
-    pub target: Arc<dyn BackupTarget>,
-    pub interval: Duration,
-    /// Number of backups to keep.
-    pub keep: usize,
-}
 
 /// What the leader knows of its scheduled backups. It is empty on other masters.
 #[derive(Clone, Default)]
@@ -72,27 +63,31 @@ impl ScheduleStatus {
 }
 
 /// Takes backups whenever this master leads.
-pub(crate) async fn follow_schedule(app: Arc<App>, schedule: BackupSchedule) {
+pub(crate) async fn follow_schedule(
+    node: Arc<Node>,
+    schedule: BackupSchedule,
+    status: Arc<Mutex<ScheduleStatus>>,
+) {
     let is_serving = |role: &Role| matches!(role, Role::Serving { .. });
-    let mut role = app.role.clone();
+    let mut role = node.role.clone();
     while role.wait_for(is_serving).await.is_ok() {
-        let cluster_id = app.applied_state.latest().registry.cluster_id.to_string();
+        let cluster_id = node.applied_state.latest().registry.cluster_id.to_string();
         let series = BackupSeries { target: schedule.target.clone(), cluster_id };
 
         // An attempt outlasts the leadership, so a target that hangs holds at most one thread.
-        let mut delay = resume_series(&app, &schedule, &series).await;
+        let mut delay = resume_series(&status, &schedule, &series).await;
         loop {
             let deposed = async { role.wait_for(|role| !is_serving(role)).await.is_ok() };
             tokio::select! {
                 biased;
                 _ = deposed => break,
                 () = tokio::time::sleep(delay) => {}
-                () = wait_for_new_keys(&app) => {}
+                () = wait_for_new_keys(&node, &status) => {}
             }
-            delay = run_attempt(&app, &schedule, &series).await;
+            delay = run_attempt(&node, &status, &schedule, &series).await;
         }
 
-        *lock(&app.stats.backups) = ScheduleStatus::default();
+        *lock(&status) = ScheduleStatus::default();
         if role.has_changed().is_err() {
             return;
         }
@@ -100,12 +95,12 @@ pub(crate) async fn follow_schedule(app: Arc<App>, schedule: BackupSchedule) {
 }
 
 /// Returns once the newest backup has outdated keys. A failed attempt has its own delay.
-async fn wait_for_new_keys(app: &App) {
+async fn wait_for_new_keys(node: &Node, status: &Mutex<ScheduleStatus>) {
     loop {
         tokio::time::sleep(KEY_CHECK_INTERVAL).await;
 
-        let status = lock(&app.stats.backups).clone();
-        let registry = &app.applied_state.latest().registry;
+        let status = lock(status).clone();
+        let registry = &node.applied_state.latest().registry;
         if status.error.is_none() && status.newest.is_some_and(|newest| newest.has_outdated_keys(registry)) {
             return;
         }
@@ -113,15 +108,19 @@ async fn wait_for_new_keys(app: &App) {
 }
 
 /// Finds the newest backup of earlier leaders, and returns the time until the next is due.
-async fn resume_series(app: &App, schedule: &BackupSchedule, series: &BackupSeries) -> Duration {
-    begin_attempt(app, schedule);
+async fn resume_series(
+    status: &Mutex<ScheduleStatus>,
+    schedule: &BackupSchedule,
+    series: &BackupSeries,
+) -> Duration {
+    begin_attempt(status, schedule);
     let newest = run_detached(series, BackupSeries::verify_newest).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "found no intact backup to continue from; taking one now");
         None
     });
 
     let delay = find_delay(newest.as_ref().map(|newest| newest.id), schedule.interval, unix_time_ms());
-    *lock(&app.stats.backups) = ScheduleStatus { newest, ..ScheduleStatus::default() };
+    *lock(status) = ScheduleStatus { newest, ..ScheduleStatus::default() };
     delay
 }
 
@@ -131,20 +130,25 @@ pub(super) fn find_delay(newest: Option<BackupId>, interval: Duration, now_ms: u
     age.map_or(Duration::ZERO, |seconds| interval.saturating_sub(Duration::from_secs(seconds)))
 }
 
-fn begin_attempt(app: &App, schedule: &BackupSchedule) {
+fn begin_attempt(status: &Mutex<ScheduleStatus>, schedule: &BackupSchedule) {
     let timeout = schedule.interval.clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
-    lock(&app.stats.backups).overdue_at = Some(Instant::now() + timeout);
+    lock(status).overdue_at = Some(Instant::now() + timeout);
 }
 
 /// Takes a backup, and returns the time until the next attempt.
-async fn run_attempt(app: &App, schedule: &BackupSchedule, series: &BackupSeries) -> Duration {
+async fn run_attempt(
+    node: &Node,
+    status: &Mutex<ScheduleStatus>,
+    schedule: &BackupSchedule,
+    series: &BackupSeries,
+) -> Duration {
     let started_at = Instant::now();
-    begin_attempt(app, schedule);
+    begin_attempt(status, schedule);
 
-    let (result, delay) = match Box::pin(take_backup(app, series)).await {
+    let (result, delay) = match Box::pin(take_backup(node, series)).await {
         Ok(newest) => {
             tracing::info!(location = newest.location, warnings = ?newest.warnings, "took a backup");
-            let previous = lock(&app.stats.backups).newest.replace(newest.clone());
+            let previous = lock(status).newest.replace(newest.clone());
             let pruned = prune_series(series, previous, newest, schedule.keep).await;
             // This master deletes no checkpoint file during a backup, so slow ones must leave a gap.
             (pruned, schedule.interval.saturating_sub(started_at.elapsed()).max(schedule.interval / 2))
@@ -152,7 +156,7 @@ async fn run_attempt(app: &App, schedule: &BackupSchedule, series: &BackupSeries
         Err(error) => (Err(error), schedule.interval.min(MAX_RETRY_DELAY)),
     };
 
-    let mut status = lock(&app.stats.backups);
+    let mut status = lock(status);
     status.overdue_at = None;
     status.error = result.err().map(|error| error.to_string());
     if let Some(error) = &status.error {
@@ -175,8 +179,8 @@ async fn prune_series(
     run_detached(series, move |series| series.prune(&newest, keep)).await
 }
 
-async fn take_backup(app: &App, series: &BackupSeries) -> Result<VerifiedBackup, AttemptError> {
-    let backup = capture(app).await?;
+async fn take_backup(node: &Node, series: &BackupSeries) -> Result<VerifiedBackup, AttemptError> {
+    let backup = capture(node).await?;
     let index = backup.snapshot.info().last.map_or(0, |last| last.index);
     let id = BackupId { index, unix_seconds: unix_time_ms() / 1000, omits_files: backup.omits_files() };
     let content = Box::new(move |out: &mut dyn Write| backup.write_archive(out));

@@ -11,8 +11,8 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::AuthorityRecord;
 
 use super::Coverage;
-use super::target::{BackupContent, BackupTarget, PARTIAL_SUFFIX};
-use crate::offline::read_archive;
+use super::summary::read_archive;
+use crate::config::backup::{BackupContent, BackupTarget, PARTIAL_SUFFIX};
 
 const INCOMPLETE_SUFFIX: &str = "-incomplete.backup";
 

@@ -17,7 +17,8 @@ use tepui_scheduler_core::registry::AuthorityRecord;
 use super::archive::ArchiveWriter;
 use super::schedule::find_delay;
 use super::series::{BackupId, BackupSeries};
-use super::{BackupContent, BackupDirectory, Coverage, StoredFile};
+use super::{Coverage, StoredFile};
+use crate::config::backup::{BackupContent, BackupDirectory};
 use crate::offline::{BackupReport, verify_backup};
 
 /// Returns a bare snapshot, and an archive of it with a file and a warning.

@@ -19,8 +19,8 @@ use tokio::sync::Semaphore;
 
 use super::disk::CheckpointDisk;
 use crate::config::Config;
-use crate::runtime::applied_state::AppliedState;
-use crate::runtime::replica::Replica;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
 use crate::secret::Secret;
 
 /// Maximum number of large steps that are written at once, which bounds the data ahead of an fsync of the Raft log.

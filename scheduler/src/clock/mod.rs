@@ -1,7 +1,7 @@
 //! Agreed time: each master compares the voters' clocks, and the leader passes the result on in its responses.
 //!
 //! ```text
-//! agreement   the rule            survey   measurements and headers            skews   whose clock is wrong
+//! agreement   the rule            survey   measurements            skews   whose clock is wrong
 //! ```
 
 mod agreement;
@@ -9,4 +9,4 @@ mod skews;
 mod survey;
 
 pub(crate) use skews::ClockSkews;
-pub(crate) use survey::{add_headers, keep_time};
+pub(crate) use survey::{HOST_TIME_HEADER, keep_time};

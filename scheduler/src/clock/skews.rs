@@ -20,7 +20,7 @@ pub(crate) struct ClockSkews {
     /// What to subtract from every skew, because most agents agree with each other and not with a single master.
     pub(super) bias_ms: Mutex<i64>,
     /// Other clocks have confirmed this master's time, so that others may adopt it.
-    pub(super) is_confirmed: AtomicBool,
+    pub(crate) is_confirmed: AtomicBool,
 }
 
 impl ClockSkews {

@@ -8,21 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::response::Response;
 use futures::future::join_all;
-use hyper::header::HeaderValue;
 use reqwest::Client;
-use tepui_std_ext::clock::{self, PROPOSED_TIME_HEADER, RoundTrip, TIME_HEADER};
+use tepui_std_ext::clock::{self, RoundTrip, TIME_HEADER};
 use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
+use super::ClockSkews;
 use super::agreement::{AGREEMENT_MS, ClockAgreement, ClockSurvey, find_median};
-use crate::http::App;
-use crate::http::route::Route;
+use crate::node::Node;
 
 /// Response header with the clock of the master's host, in Unix milliseconds.
-const HOST_TIME_HEADER: &str = "tepui-host-time";
+pub(crate) const HOST_TIME_HEADER: &str = "tepui-host-time";
 /// The interval grows from the first to the second, so that masters that start together agree before they elect.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,28 +36,9 @@ struct ClockReading {
     at_uptime_ms: i64,
 }
 
-/// Adds this master's times to a response. Masters follow a step at different moments, so clients hear only the leader.
-pub(crate) fn add_headers(app: &App, route: Option<Route>, response: &mut Response) {
-    let headers = response.headers_mut();
-    match route {
-        Some(Route::Health) => {
-            headers.insert(HOST_TIME_HEADER, HeaderValue::from(clock::host_time().as_millis() as u64));
-        }
-        Some(Route::AgentLink | Route::Operator | Route::TepuiOperator | Route::View)
-            if app.role.borrow().is_leader() => {}
-        _ => return,
-    }
-
-    if let Some(time_ms) = clock::agreed_time_ms() {
-        let is_confirmed = app.stats.clocks.is_confirmed.load(Ordering::Relaxed);
-        let name = if is_confirmed { TIME_HEADER } else { PROPOSED_TIME_HEADER };
-        headers.insert(name, HeaderValue::from(time_ms));
-    }
-}
-
 /// Keeps the agreed time and the masters' skews current.
-pub(crate) async fn keep_time(app: Arc<App>) {
-    let tls = TlsPolicy::masters(app.security.tls());
+pub(crate) async fn keep_time(node: Arc<Node>, skews: Arc<ClockSkews>) {
+    let tls = TlsPolicy::masters(node.security.tls());
     let builder = client_builder(ProxyPolicy::Direct, tls, TimeoutPolicy::PerRequest)
         .redirect(reqwest::redirect::Policy::none())
         .http2_prior_knowledge()
@@ -74,20 +53,20 @@ pub(crate) async fn keep_time(app: Arc<App>) {
     let mut agreement = ClockAgreement::default();
     let mut readings: BTreeMap<u64, ClockReading> = BTreeMap::new();
     let mut interval = MIN_INTERVAL;
-    let mut role = app.role.clone();
+    let mut role = node.role.clone();
     loop {
         // At first, a master that is down must not delay the agreement.
         let timeout = (4 * interval).min(REQUEST_TIMEOUT);
-        let members = app.replica.status().members;
+        let members = node.replica.status().members;
         let requests =
-            members.iter().map(|(id, (peer, _))| read_clock(&app, &client, *id, &peer.api_addr, timeout));
+            members.iter().map(|(id, (peer, _))| read_clock(&node, &client, *id, &peer.api_addr, timeout));
         let responses = join_all(requests.collect::<Vec<_>>()).await;
 
         let oldest_ms = clock::uptime_ms() - MAX_READING_AGE_MS;
         readings.extend(responses.into_iter().flatten());
         readings.retain(|id, reading| members.contains_key(id) && reading.at_uptime_ms >= oldest_ms);
-        forget_absent_agents(&app);
-        apply_readings(&app, &mut agreement, &readings);
+        forget_absent_agents(&node, &skews);
+        apply_readings(&node, &skews, &mut agreement, &readings);
 
         // An election shows that a majority can be reached.
         tokio::select! {
@@ -98,7 +77,7 @@ pub(crate) async fn keep_time(app: Arc<App>) {
 }
 
 async fn read_clock(
-    app: &App,
+    node: &Node,
     client: &Client,
     node_id: u64,
     address: &str,
@@ -106,11 +85,11 @@ async fn read_clock(
 ) -> Option<(u64, ClockReading)> {
     let sent_ms = clock::uptime_ms();
     let own_ms = clock::host_origin_ms();
-    if node_id == app.info.node_id {
+    if node_id == node.info.node_id {
         return Some((node_id, ClockReading { host_ms: own_ms, agreed_ms: None, at_uptime_ms: sent_ms }));
     }
 
-    let scheme = if app.security.tls().mode() == Mode::Off { "http" } else { "https" };
+    let scheme = if node.security.tls().mode() == Mode::Off { "http" } else { "https" };
     let request = client.get(format!("{scheme}://{address}/health")).timeout(timeout);
     let response = request.send().await.ok()?;
 
@@ -124,17 +103,21 @@ async fn read_clock(
     Some((node_id, ClockReading { host_ms, agreed_ms: read_origin(TIME_HEADER), at_uptime_ms: sent_ms }))
 }
 
-fn forget_absent_agents(app: &App) {
-    let is_leader = app.role.borrow().is_leader();
-    let registry = &app.applied_state.latest().registry;
-    lock(&app.stats.clocks.agents).retain(|id, _| {
+fn forget_absent_agents(node: &Node, skews: &ClockSkews) {
+    let is_leader = node.role.borrow().is_leader();
+    let registry = &node.applied_state.latest().registry;
+    lock(&skews.agents).retain(|id, _| {
         is_leader && registry.agents.get(id).is_some_and(|agent| agent.unreachable_ms.is_none())
     });
 }
 
-fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap<u64, ClockReading>) {
-    let skews = &app.stats.clocks;
-    let voters = app.replica.voters();
+fn apply_readings(
+    node: &Node,
+    skews: &ClockSkews,
+    agreement: &mut ClockAgreement,
+    readings: &BTreeMap<u64, ClockReading>,
+) {
+    let voters = node.replica.voters();
     let is_single = voters.len() == 1;
     let (agreeing, known) = skews.count_agreeing_agents();
     let survey = ClockSurvey {
@@ -160,7 +143,7 @@ fn apply_readings(app: &App, agreement: &mut ClockAgreement, readings: &BTreeMap
 
         // A single master may have started with a wrong clock, which must not spread.
         if !skews.is_confirmed.load(Ordering::Relaxed) {
-            let registry = &app.applied_state.latest().registry;
+            let registry = &node.applied_state.latest().registry;
             let agents = registry.agents.values().filter(|agent| agent.unreachable_ms.is_none()).count();
             skews.is_confirmed.store(!is_single || 2 * agreeing > agents, Ordering::Relaxed);
         }

@@ -15,5 +15,4 @@ mod report;
 mod verdict;
 
 pub(crate) use gate::{start, wait_for_copies};
-pub(crate) use report::{COPIES_QUERY, CopyReporter};
 pub(crate) use verdict::{Obstacle, VoterChange};

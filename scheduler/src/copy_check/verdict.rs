@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_raft_store::NodeId;
 
-use super::report::{CopyReport, CopyStatus};
+use crate::replication::peer_reports::{CopyReport, CopyStatus};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoterChange {

@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::build::{BuiltZone, OmissionCause, OmittedService, build_zone};
-use crate::runtime::applied_state::AppliedState;
-use crate::runtime::role::Role;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::role::Role;
 
 /// Minimum and maximum time between two builds. Only large transfers come near the maximum.
 const MIN_BUILD_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,8 +42,8 @@ pub(crate) struct ZoneFeed {
 }
 
 /// One state of the zone.
-pub(super) struct ZoneVersion {
-    pub(super) version: String,
+pub(crate) struct ZoneVersion {
+    pub(crate) version: String,
     services: BTreeMap<String, ZoneService>,
     complete: Bytes,
     /// Newest first.
@@ -59,7 +59,7 @@ struct EarlierVersion {
 }
 
 impl ZoneFeed {
-    pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<ZoneVersion>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<ZoneVersion>>> {
         self.current.subscribe()
     }
 
@@ -177,7 +177,7 @@ impl ZoneVersion {
     }
 
     /// Returns the encoded update for an agent that has the given version.
-    pub(super) fn encode_update(&self, known_version: &str) -> Bytes {
+    pub(crate) fn encode_update(&self, known_version: &str) -> Bytes {
         let Some(age) = self.history.iter().position(|earlier| earlier.version == known_version) else {
             return self.complete.clone();
         };

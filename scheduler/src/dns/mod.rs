@@ -2,13 +2,11 @@
 //! tasks. No master answers DNS queries, so names resolve while the masters are down.
 //!
 //! ```text
-//! registers, agents, tasks ─► build ─► feed (one zone for all agents) ─► transfer ─► GET /tepui/v1/dns, held open
+//! registers, agents, tasks ─► build ─► feed (one zone for all agents) ─► GET /tepui/v1/dns, held open
 //! ```
 
 mod build;
 mod feed;
-mod transfer;
 
 pub(crate) use build::{OmissionCause, OmittedService, find_holder};
-pub(crate) use feed::ZoneFeed;
-pub(crate) use transfer::handle;
+pub(crate) use feed::{ZoneFeed, ZoneVersion};

@@ -19,7 +19,7 @@ use crate::http::api::agent_link;
 use crate::http::legacy::codec;
 use crate::http::response::error;
 use crate::http::{App, proxy};
-use crate::offline::RAFT_DIR;
+use crate::layout::RAFT_DIR;
 
 const MAX_BODY_BYTES: usize = 8 << 10;
 

@@ -1,19 +1,13 @@
-//! The hook for the resource routes, such as `/tepui/v1/jobs`. The master authenticates a request, reads its body and
-//! audits its result. The program that runs the master supplies the handlers, so the master knows nothing of jobs.
-
-use std::fmt;
+//! Resource routes: the master authenticates a request, reads its body, calls the gateway and audits the result.
 
 use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
-use hyper::http::request::Parts;
 use tepui_http::HttpError;
 use tepui_scheduler_core::authorization::Verdict;
 
+use crate::gateway::{GatewayRequest, GatewayResponse};
 use crate::http::App;
 use crate::http::access::{self, Caller};
 use crate::http::middleware::admission::read_body;
@@ -22,39 +16,6 @@ use crate::http::route::Route;
 const MAX_BODY_BYTES: usize = 1 << 20;
 const MAX_REASON_BYTES: usize = 32 << 10;
 const JSON: &str = "application/json";
-
-/// The handlers of the resource routes. They are clients of the cluster, with the credentials of each request.
-pub trait Gateway: fmt::Debug + Send + Sync {
-    /// Serves one request.
-    fn handle(&self, request: GatewayRequest) -> BoxFuture<'_, GatewayResponse>;
-
-    /// Returns the JSON body for an error of the master itself, such as a 401.
-    fn encode_error(&self, status: StatusCode, reason: &str) -> Vec<u8>;
-}
-
-/// An admitted request.
-pub struct GatewayRequest {
-    /// Its method, URI and headers.
-    pub head: Parts,
-    /// Its whole body.
-    pub body: Bytes,
-    /// The authenticated user.
-    pub principal: Option<String>,
-    /// The value of `Authorization` that gives a call to any master the rights of the caller.
-    pub authorization: Option<String>,
-    /// The cluster's CAs in PEM, if the request came over TLS. Calls for the caller must then use TLS too.
-    pub ca_pem: Option<String>,
-    /// The API addresses of the masters, this one first.
-    pub masters: Vec<String>,
-}
-
-/// The result of a request.
-pub struct GatewayResponse {
-    /// The response for the client.
-    pub response: Response,
-    /// What the request changed. The audit log records it with the client's own address.
-    pub audit_detail: Option<String>,
-}
 
 /// The audit line of a request, which is written when this is dropped. A change continues if its client disconnects.
 struct PendingAudit<'a> {

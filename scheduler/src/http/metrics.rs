@@ -18,9 +18,9 @@ use tepui_std_ext::sync::lock;
 
 use crate::http::{App, legacy};
 use crate::monitor::Report;
-use crate::runtime::read_view::ReadView;
 use crate::stats::StateLabel;
 use crate::view::counts;
+use crate::view::read_view::ReadView;
 
 /// Content type of the response.
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -31,12 +31,12 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     let mut text = String::new();
     let written = encode_registry(&mut text, &app.metrics.registry).and_then(|()| {
         if let Some(viewer) = &view.viewer {
-            let report = Report::new(app, viewer);
+            let report = Report::new(&app.monitor, viewer);
             report.write_problem_metrics(&mut text);
             report.write_job_metrics(&mut text);
             report.write_limit_metrics(&mut text);
         }
-        lock(&app.stats.backups).write_metric(&mut text, unix_time_ms());
+        lock(&app.monitor.backups).write_metric(&mut text, unix_time_ms());
         write_dropped_lines(&mut text);
         text.push_str(&sharing::render(view, unix_time_ms()));
         text.push_str(&streams::render(

@@ -9,7 +9,7 @@ use tepui_http::HttpError;
 use crate::http::App;
 use crate::http::access::endpoints;
 use crate::http::response::error;
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 /// What a health check asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,13 +8,13 @@ use std::sync::LazyLock;
 
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
+use super::access::management::{ENDPOINTS, Endpoint as SecurityEndpoint};
 use crate::http::access::endpoints::AuthEndpoint;
 use crate::http::access::guard::{self, Guard};
 use crate::http::api::discovery::DiscoveryFormat;
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::middleware::auth::Realm;
 use crate::http::probe::Probe;
-use crate::security::api::{ENDPOINTS, Endpoint as SecurityEndpoint};
 
 /// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,17 +12,16 @@ use tepui_http::{HttpError, response};
 use tepui_proto::outcome::ErrorClass;
 
 use crate::http::access::{self, Caller, Freshness, guard, origin};
-use crate::http::api::maintenance::MachineEndpoint;
+use crate::http::api::maintenance::{self, MachineEndpoint};
 use crate::http::api::{
     actions, agent_link, artifacts, backup, batch_api, checkpoints, diagnostics, discovery, events, files,
-    maintenance, masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
+    masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
 };
 use crate::http::legacy::{self, teardown};
-use crate::http::middleware::{forward, gzip, redirect, unknown};
+use crate::http::middleware::{clock, forward, gzip, redirect, unknown};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
 use crate::http::{App, dashboard, doctor, gateway, metrics, probe};
-use crate::security;
 
 /// Returns the whole public API as one service.
 pub(crate) fn router(app: Arc<App>) -> Router {
@@ -58,7 +57,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     masters::add_header(&app, route, &mut response);
-    crate::clock::add_headers(&app, route, &mut response);
+    clock::add_headers(&app, route, &mut response);
     let mut response = gateway::convert_error(&app, route, response).await;
     match (allowed_origin, cors_origin) {
         (Some(page), _) => origin::allow_calls(&mut response, page),
@@ -158,14 +157,14 @@ async fn handle(
         Route::Legacy(endpoint) => legacy::handle(app, endpoint, request, caller).await,
         Route::Setting(setting) => Box::pin(legacy::settings::handle(app, setting, request, caller)).await,
         Route::Auth(endpoint) => Box::pin(access::endpoints::handle(app, endpoint, request, caller)).await,
-        Route::Security(endpoint) => Box::pin(security::api::handle(app, endpoint, request)).await,
+        Route::Security(endpoint) => Box::pin(access::management::handle(app, endpoint, request)).await,
         Route::Secrets => Box::pin(secrets::handle(app, request, caller)).await,
         Route::SecretRelease => Box::pin(secrets::release(app, request)).await,
         Route::AgentCheck => Box::pin(agent_link::check::handle(app, request)).await,
         Route::WalDirectory => agent_link::wal_directory::handle(app, &request),
         Route::Doctor => Box::pin(doctor::handle(app, request, caller)).await,
         Route::DoctorServers => Box::pin(doctor::handle_servers(app, request)).await,
-        Route::DnsZone => Box::pin(crate::dns::handle(app, request)).await,
+        Route::DnsZone => Box::pin(agent_link::zone::handle(app, request)).await,
         Route::Asset(asset) => Ok(dashboard::serve_asset(asset, request.uri().path(), request.headers())),
     }
 }

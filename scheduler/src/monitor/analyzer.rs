@@ -21,9 +21,8 @@ use super::jobs::{self, JobLists};
 use super::known_stalls::{self, KnownStalls};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{api_ports, backups, events, master_setup, masters, members};
-use crate::http::App;
-use crate::runtime::read_view::ReadView;
+use super::{Monitor, api_ports, backups, events, master_setup, masters, members};
+use crate::view::read_view::ReadView;
 
 const FILE_NAME: &str = "timeline.json";
 /// The pause after an analysis is a multiple of its duration, within these bounds.
@@ -36,32 +35,32 @@ const MAX_STALENESS_MS: u64 = 10_000;
 const MAX_IMMINENT_DELAY_MS: u64 = 5_000;
 
 /// Runs the monitor until the master stops.
-pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
+pub(crate) async fn run(monitor: Arc<Monitor>, work_dir: PathBuf) {
     let path = work_dir.join(FILE_NAME);
-    *lock(&app.stats.monitor.history) = History::load(&path);
+    *lock(&monitor.history) = History::load(&path);
 
     tokio::select! {
-        () = save_periodically(&app, path) => {}
-        result = analyze_periodically(&app) => {
+        () = save_periodically(&monitor, path) => {}
+        result = analyze_periodically(&monitor) => {
             if let Err(error) = result {
                 tracing::error!(%error, "the monitor has failed; its problems are stale until this master restarts");
             }
         }
-        () = masters::watch_leader(&app) => {}
-        () = Box::pin(api_ports::watch_ports(&app)) => {}
-        () = known_stalls::poll_leader(&app) => {}
-        () = master_setup::poll_reports(&app) => {}
-        () = backups::watch_location(&app, &work_dir) => {}
-        () = jobs::poll_drivers(&app) => {}
-        () = limits::poll_certificates(&app) => {}
+        () = masters::watch_leader(&monitor) => {}
+        () = Box::pin(api_ports::watch_ports(&monitor)) => {}
+        () = known_stalls::poll_leader(&monitor) => {}
+        () = master_setup::poll_reports(&monitor) => {}
+        () = backups::watch_location(&monitor, &work_dir) => {}
+        () = jobs::poll_drivers(&monitor) => {}
+        () = limits::poll_certificates(&monitor) => {}
     }
 }
 
-async fn analyze_periodically(app: &Arc<App>) -> Result<(), JoinError> {
-    let mut analyzer = Box::new(Analyzer::new(app.clone()));
+async fn analyze_periodically(monitor: &Arc<Monitor>) -> Result<(), JoinError> {
+    let mut analyzer = Box::new(Analyzer::new(monitor.clone()));
     loop {
-        let status = app.replica.status();
-        let disk_problems = masters::check_disks(app, &status).await;
+        let status = monitor.node.replica.status();
+        let disk_problems = masters::check_disks(monitor, &status).await;
 
         let analysis = spawn_blocking(move || {
             analyzer.analyze(status, disk_problems);
@@ -73,21 +72,22 @@ async fn analyze_periodically(app: &Arc<App>) -> Result<(), JoinError> {
 }
 
 /// Saves the timeline until the master stops. It is apart from the analysis, which must not wait for the disk.
-async fn save_periodically(app: &Arc<App>, path: PathBuf) {
+async fn save_periodically(monitor: &Arc<Monitor>, path: PathBuf) {
     let mut has_failed = false;
     let mut is_stopping = false;
     while !is_stopping {
-        is_stopping = app.stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_none();
+        is_stopping =
+            monitor.node.stop.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_none();
 
-        let app = app.clone();
+        let monitor = monitor.clone();
         let path = path.clone();
-        has_failed = !spawn_blocking(move || save(&app, &path, has_failed)).await.unwrap_or(false);
+        has_failed = !spawn_blocking(move || save(&monitor, &path, has_failed)).await.unwrap_or(false);
     }
 }
 
 /// Returns whether the file is up to date.
-fn save(app: &App, path: &Path, is_retry: bool) -> bool {
-    let mut history = lock(&app.stats.monitor.history);
+fn save(monitor: &Monitor, path: &Path, is_retry: bool) -> bool {
+    let mut history = lock(&monitor.history);
     if !take(&mut history.is_dirty) && !is_retry {
         return true;
     }
@@ -103,7 +103,7 @@ fn save(app: &App, path: &Path, is_retry: bool) -> bool {
 }
 
 struct Analyzer {
-    app: Arc<App>,
+    monitor: Arc<Monitor>,
     /// The inputs of the previous analysis.
     view: ReadView,
     status: Status,
@@ -117,10 +117,10 @@ struct Analyzer {
 }
 
 impl Analyzer {
-    fn new(app: Arc<App>) -> Self {
+    fn new(monitor: Arc<Monitor>) -> Self {
         Self {
-            view: app.read_view(),
-            status: app.replica.status(),
+            view: monitor.node.read_view(),
+            status: monitor.node.replica.status(),
             jobs: JobLists::new(),
             tasks: TaskWatcher::default(),
             clones: CloneWatcher::default(),
@@ -128,17 +128,16 @@ impl Analyzer {
             limits: LimitWatcher::default(),
             tracker: ProblemTracker::default(),
             pause: Duration::ZERO,
-            app,
+            monitor,
         }
     }
 
     fn analyze(&mut self, status: Status, disk_problems: Vec<Problem>) {
-        let app = &*self.app;
+        let monitor = &*self.monitor;
         let started = Instant::now();
         let now_ms = unix_time_ms();
         let step_ms = self.tracker.follow_clock(now_ms.cast_signed() - uptime_ms());
-        let monitor = &app.stats.monitor;
-        let view = app.read_view();
+        let view = monitor.node.read_view();
         let registry = &view.registry;
         let jobs = lock(&monitor.jobs).clone();
 
@@ -154,9 +153,9 @@ impl Analyzer {
         let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
         self.tasks.note_recoveries(inputs);
 
-        let health = app.replica.health();
-        let rows = members::list(&status, &health, masters::find_leader(app, &status));
-        let clocks = &app.stats.clocks;
+        let health = monitor.node.replica.health();
+        let rows = members::list(&status, &health, masters::find_leader(monitor, &status));
+        let clocks = &monitor.clocks;
 
         // Of two problems with the same kind and key, the first counts.
         let mut found = lock(&monitor.api_ports).find_problems(&status);
@@ -170,17 +169,17 @@ impl Analyzer {
             &clocks.wrong_masters(),
             &clocks.wrong_agents(),
         ));
-        found.extend(masters::check_leader(app, &status));
-        found.extend(masters::check_forks(app));
-        found.extend(master_setup::check(app.info.node_id, &lock(&monitor.setups)));
-        found.extend(masters::check_copies(app.checkpoints.list_missing()));
-        found.extend(backups::check(&lock(&app.stats.backups), started));
+        found.extend(masters::check_leader(monitor, &status));
+        found.extend(masters::check_forks(monitor));
+        found.extend(master_setup::check(monitor.node.info.node_id, &lock(&monitor.setups)));
+        found.extend(masters::check_copies(monitor.node.checkpoints.list_missing()));
+        found.extend(backups::check(&lock(&monitor.backups), started));
         found.extend(detect::find_problems(inputs));
-        found.extend(detect::dns::find_problems(registry, &app.dns.list_omitted()));
+        found.extend(detect::dns::find_problems(registry, &monitor.node.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
         found.extend(self.clones.find_problems(&self.view.registry, registry, now_ms));
         found.extend(self.offers.find_problems(inputs));
-        found.extend(self.limits.find_problems(app, inputs));
+        found.extend(self.limits.find_problems(monitor, inputs));
 
         if let Some(stall) = members::check_commits(&rows) {
             members::attribute_stalls(&mut found, &stall);
@@ -223,10 +222,10 @@ impl Analyzer {
         let led_epoch = view.local.is_some().then_some(registry.epoch);
         let is_complete = jobs::is_complete(registry, &jobs)
             && !self.tracker.has_imminent()
-            && !KnownStalls::load(app).has_unlisted(registry, view.local.as_deref());
+            && !KnownStalls::load(monitor).has_unlisted(registry, view.local.as_deref());
         lock(&monitor.freshness).record(led_epoch, is_complete, Instant::now(), self.pause);
         if lock(&monitor.freshness).is_settled_leader() {
-            KnownStalls::find(registry, view.local.as_deref()).publish(app);
+            KnownStalls::find(registry, view.local.as_deref()).publish(monitor);
         }
 
         self.view = view;

@@ -12,10 +12,10 @@ use tepui_std_ext::sync::lock;
 use tepui_tls::resolver;
 use tokio::time::{sleep, timeout};
 
+use super::Monitor;
 use super::fault::{self, DOCTOR_COMMAND, HostFault};
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
-use crate::http::App;
 
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Allows for one lost packet.
@@ -67,16 +67,17 @@ impl ApiPorts {
 }
 
 /// Runs on every master, so that a new leader already knows.
-pub(super) async fn watch_ports(app: &App) {
-    let ports = &app.stats.monitor.api_ports;
+pub(super) async fn watch_ports(monitor: &Monitor) {
+    let ports = &monitor.api_ports;
     loop {
         sleep(TEST_INTERVAL).await;
 
         let mut tests = Vec::new();
-        for (node_id, member) in app.replica.health().members {
-            let serves_health = app.stats.clocks.has_reading(node_id);
-            if node_id != app.info.node_id && lock(ports).needs_test(node_id, &member, serves_health) {
-                tests.push(find_closed(app, node_id));
+        for (node_id, member) in monitor.node.replica.health().members {
+            let serves_health = monitor.clocks.has_reading(node_id);
+            if node_id != monitor.node.info.node_id && lock(ports).needs_test(node_id, &member, serves_health)
+            {
+                tests.push(find_closed(monitor, node_id));
             }
         }
 
@@ -86,8 +87,8 @@ pub(super) async fn watch_ports(app: &App) {
 }
 
 /// Returns `node_id` if that master's port is closed. A name that does not resolve says nothing about it.
-async fn find_closed(app: &App, node_id: u64) -> Option<u64> {
-    let address = app.replica.status().members.get(&node_id)?.0.api_addr.clone();
+async fn find_closed(monitor: &Monitor, node_id: u64) -> Option<u64> {
+    let address = monitor.node.replica.status().members.get(&node_id)?.0.api_addr.clone();
     let resolved = timeout(CONNECT_TIMEOUT, resolver::resolve_address(&address)).await.ok()?.ok()?;
 
     match timeout(CONNECT_TIMEOUT, resolver::connect_to_any(&resolved)).await {

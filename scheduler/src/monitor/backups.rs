@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use tepui_std_ext::text::format_count;
 
+use super::Monitor;
 use super::object::{Subject, quote};
 use super::problem::{self, Cause, Problem};
 use crate::backup::ScheduleStatus;
-use crate::http::App;
 
 const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -36,17 +36,17 @@ pub(super) fn check(status: &ScheduleStatus, now: Instant) -> Option<Problem> {
 }
 
 /// Follows whether the backups are on this master's own file system. A mount that hangs holds up only this future.
-pub(super) async fn watch_location(app: &App, work_dir: &Path) {
-    let flag = app.info.flags.iter().find(|(name, path)| name == "backup_path" && !path.is_empty());
+pub(super) async fn watch_location(monitor: &Monitor, work_dir: &Path) {
+    let flag = monitor.node.info.flags.iter().find(|(name, path)| name == "backup_path" && !path.is_empty());
     let path = match flag {
         // A cluster on loopback is lost with its only host in any case.
-        Some((_, path)) if !app.info.is_on_loopback() => path,
+        Some((_, path)) if !monitor.node.info.is_on_loopback() => path,
         _ => return std::future::pending().await,
     };
 
     loop {
         let is_shared = is_same_file_system(Path::new(path), work_dir).await;
-        app.stats.monitor.has_local_backups.store(is_shared, Ordering::Relaxed);
+        monitor.has_local_backups.store(is_shared, Ordering::Relaxed);
         tokio::time::sleep(LOCATION_CHECK_INTERVAL).await;
     }
 }

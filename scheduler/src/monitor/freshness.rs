@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use tepui_std_ext::sync::lock;
 
+use super::Monitor;
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
-use crate::http::App;
 
 /// An analysis is stale if the next one is this much overdue.
 const MAX_ANALYSIS_DELAY: Duration = Duration::from_secs(8);
@@ -69,22 +69,23 @@ impl Freshness {
     }
 }
 
-fn find_gap(app: &App) -> Option<Gap> {
-    let led_epoch = app.applied_state.local().map(|_| app.applied_state.latest().registry.epoch);
-    lock(&app.stats.monitor.freshness).find_gap(led_epoch, Instant::now())
+fn find_gap(monitor: &Monitor) -> Option<Gap> {
+    let led_epoch =
+        monitor.node.applied_state.local().map(|_| monitor.node.applied_state.latest().registry.epoch);
+    lock(&monitor.freshness).find_gap(led_epoch, Instant::now())
 }
 
 /// Gives a new leader a moment to complete its first analysis.
-pub(crate) async fn wait_until_settled(app: &App) {
+pub(crate) async fn wait_until_settled(monitor: &Monitor) {
     let deadline = tokio::time::Instant::now() + MAX_REQUEST_WAIT;
-    while find_gap(app) == Some(Gap::Settling) && tokio::time::Instant::now() < deadline {
+    while find_gap(monitor) == Some(Gap::Settling) && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Reports that this master's list of problems may be incomplete.
-pub(super) fn check(app: &App) -> Option<Problem> {
-    let (reason, remedy) = match find_gap(app)? {
+pub(super) fn check(monitor: &Monitor) -> Option<Problem> {
+    let (reason, remedy) = match find_gap(monitor)? {
         Gap::NotLeading => {
             ("has no response from the leader", "Retry. If this lasts, check the link to the leader.")
         }
@@ -97,7 +98,7 @@ pub(super) fn check(app: &App) -> Option<Problem> {
         ),
     };
 
-    let why = format!("master {} ({}) {reason}", app.info.node_id, app.info.api_address);
+    let why = format!("master {} ({}) {reason}", monitor.node.info.node_id, monitor.node.info.api_address);
     let cause = Cause::new(&why, remedy, "tepui raft status");
     Some(Problem::new(
         problem::STATUS_UNKNOWN,

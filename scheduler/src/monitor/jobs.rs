@@ -15,8 +15,8 @@ use tepui_scheduler_core::registry::DriverRecord;
 use tepui_std_ext::sync::lock;
 use tokio::time::{sleep, timeout};
 
+use super::Monitor;
 use super::object::quote;
-use crate::http::App;
 
 /// The pause between two rounds, plus a share for each driver and job so that the load is bounded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,12 +75,12 @@ pub(super) fn status_command(driver: &DriverRecord, job: &str) -> String {
     format!("tepui job status {} --role {}{owner}", quote(job), quote(role_of(driver)))
 }
 
-pub(super) async fn poll_drivers(app: &App) {
-    let lists = &app.stats.monitor.jobs;
+pub(super) async fn poll_drivers(monitor: &Monitor) {
+    let lists = &monitor.jobs;
     loop {
         let mut drivers: Vec<Arc<DriverRecord>> = Vec::new();
-        if app.role.borrow().is_leader() {
-            let registry = &app.applied_state.latest().registry;
+        if monitor.node.role.borrow().is_leader() {
+            let registry = &monitor.node.applied_state.latest().registry;
             drivers.extend(
                 registry.drivers.values().filter(|driver| job_driver::is_reserved(driver.name())).cloned(),
             );
@@ -88,7 +88,7 @@ pub(super) async fn poll_drivers(app: &App) {
 
         lock(lists).retain(|name, _| drivers.binary_search_by(|driver| driver.name().cmp(name)).is_ok());
         futures::stream::iter(drivers)
-            .for_each_concurrent(MAX_CONCURRENT_POLLS, |driver| refresh(app, driver))
+            .for_each_concurrent(MAX_CONCURRENT_POLLS, |driver| refresh(monitor, driver))
             .await;
 
         let delay: Duration =
@@ -97,10 +97,10 @@ pub(super) async fn poll_drivers(app: &App) {
     }
 }
 
-async fn refresh(app: &App, driver: Arc<DriverRecord>) {
-    let fetched = timeout(LIST_TIMEOUT, fetch(app, &driver)).await.unwrap_or(Err("it does not respond"));
+async fn refresh(monitor: &Monitor, driver: Arc<DriverRecord>) {
+    let fetched = timeout(LIST_TIMEOUT, fetch(monitor, &driver)).await.unwrap_or(Err("it does not respond"));
 
-    let mut lists = lock(&app.stats.monitor.jobs);
+    let mut lists = lock(&monitor.jobs);
     let total: usize = lists.values().map(|list| list.bytes).sum();
     let list = lists.entry(driver.name().to_owned()).or_default();
     match fetched {
@@ -110,18 +110,19 @@ async fn refresh(app: &App, driver: Arc<DriverRecord>) {
     }
 }
 
-async fn fetch(app: &App, driver: &DriverRecord) -> Result<JobList, &'static str> {
+async fn fetch(monitor: &Monitor, driver: &DriverRecord) -> Result<JobList, &'static str> {
     if driver.state() != DriverState::DriverRunning {
         return Err("it is not running");
     }
 
-    let epoch = app.applied_state.latest().registry.epoch;
+    let epoch = monitor.node.applied_state.latest().registry.epoch;
     let mut all = Vec::<JobSummary>::new();
     let mut bytes = 0;
     loop {
         let request =
             json!({ "key": "", "command": { "list": { "after": all.last().map(|job| &job.name) } } });
-        let mut mailbox = app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
+        let mut mailbox =
+            monitor.node.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
         let response = mailbox
             .send(epoch, request.to_string().as_bytes(), true)
             .ok_or("too many requests wait for it")?;

@@ -12,12 +12,11 @@ use tepui_proto::stream_status::REGISTER_KEY;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::{LocalView, Registry};
 
+use super::Monitor;
 use super::detect::verdicts::list_driver_waits;
 use super::streams::is_stalled;
-use crate::http::App;
+use crate::replication::peer_reports::STALLS_QUERY;
 
-/// The peer query for a master's [`KnownStalls`]. Older masters send an empty response.
-pub(crate) const STALLS_QUERY: &[u8] = b"stalls";
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_STALLS: usize = 100;
@@ -48,12 +47,17 @@ impl KnownStalls {
         })
     }
 
-    pub(super) fn load(app: &App) -> Self {
-        serde_json::from_slice(&app.applied_state.stall_report.load()).unwrap_or_default()
+    pub(super) fn load(monitor: &Monitor) -> Self {
+        serde_json::from_slice(&monitor.node.applied_state.reports.stalls.load()).unwrap_or_default()
     }
 
-    pub(super) fn publish(&self, app: &App) {
-        app.applied_state.stall_report.store(Arc::new(serde_json::to_vec(self).unwrap_or_default()));
+    pub(super) fn publish(&self, monitor: &Monitor) {
+        monitor
+            .node
+            .applied_state
+            .reports
+            .stalls
+            .store(Arc::new(serde_json::to_vec(self).unwrap_or_default()));
     }
 }
 
@@ -64,18 +68,22 @@ fn find_position(registry: &Registry, name: &str) -> Option<Position> {
 }
 
 /// Copies the leader's stalls while this master is a standby.
-pub(super) async fn poll_leader(app: &App) {
+pub(super) async fn poll_leader(monitor: &Monitor) {
     loop {
         tokio::time::sleep(QUERY_INTERVAL).await;
 
-        let status = app.replica.status();
+        let status = monitor.node.replica.status();
         let Some(leader) = status.leader.filter(|leader| *leader != status.node_id) else { continue };
         let Some((peer, _)) = status.members.get(&leader) else { continue };
 
-        let query =
-            app.replica.query_peer(leader, peer.clone(), Bytes::from_static(STALLS_QUERY), QUERY_TIMEOUT);
+        let query = monitor.node.replica.query_peer(
+            leader,
+            peer.clone(),
+            Bytes::from_static(STALLS_QUERY),
+            QUERY_TIMEOUT,
+        );
         if let Some(response) = query.await {
-            app.applied_state.stall_report.store(Arc::new(response.to_vec()));
+            monitor.node.applied_state.reports.stalls.store(Arc::new(response.to_vec()));
         }
     }
 }

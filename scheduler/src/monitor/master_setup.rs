@@ -12,12 +12,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tepui_std_ext::sync::lock;
 
+use super::Monitor;
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
-use crate::http::App;
+use crate::replication::peer_reports::SETUP_QUERY;
 
-/// The peer query for a master's [`SetupReport`]. Older masters send an empty response.
-pub(crate) const SETUP_QUERY: &[u8] = b"setup";
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -53,45 +52,56 @@ pub(super) struct SetupReport {
 }
 
 impl SetupReport {
-    fn of(app: &App) -> Self {
+    fn of(monitor: &Monitor) -> Self {
         let is_shared = |name: &str| SHARED_FLAGS.iter().any(|prefix| name.starts_with(prefix));
         let mut flags: BTreeMap<_, _> =
-            app.info.flags.iter().filter(|(name, _)| is_shared(name)).cloned().collect();
-        let acls = Sha256::digest(format!("{:?}", app.security.acls()));
+            monitor.node.info.flags.iter().filter(|(name, _)| is_shared(name)).cloned().collect();
+        let acls = Sha256::digest(format!("{:?}", monitor.node.security.acls()));
         flags.insert("acls".to_owned(), format!("{:?}", acls.to_vec()));
 
-        let has_bootstrap = app.info.flags.iter().any(|(name, value)| name == "bootstrap" && value == "true");
+        let has_bootstrap =
+            monitor.node.info.flags.iter().any(|(name, value)| name == "bootstrap" && value == "true");
         Self {
             flags,
-            would_bootstrap: has_bootstrap && !app.info.is_on_loopback(),
-            has_local_backups: app.stats.monitor.has_local_backups.load(Ordering::Relaxed),
-            missing_artifacts: app.artifacts.missing.load(Ordering::Relaxed),
+            would_bootstrap: has_bootstrap && !monitor.node.info.is_on_loopback(),
+            has_local_backups: monitor.has_local_backups.load(Ordering::Relaxed),
+            missing_artifacts: monitor.node.artifacts.missing.load(Ordering::Relaxed),
         }
     }
 }
 
 /// Publishes this master's report. The leader also collects those of the others.
-pub(super) async fn poll_reports(app: &App) {
+pub(super) async fn poll_reports(monitor: &Monitor) {
     loop {
-        let own = SetupReport::of(app);
-        app.applied_state.setup_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
-        let mut reports = SetupReports::from([(app.info.node_id, own)]);
+        let own = SetupReport::of(monitor);
+        monitor
+            .node
+            .applied_state
+            .reports
+            .setup
+            .store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+        let mut reports = SetupReports::from([(monitor.node.info.node_id, own)]);
 
-        let is_leader = app.role.borrow().is_leader();
-        for (node_id, (peer, _)) in app.replica.status().members {
-            if !is_leader || node_id == app.info.node_id {
+        let is_leader = monitor.node.role.borrow().is_leader();
+        for (node_id, (peer, _)) in monitor.node.replica.status().members {
+            if !is_leader || node_id == monitor.node.info.node_id {
                 continue;
             }
 
-            let query = app.replica.query_peer(node_id, peer, Bytes::from_static(SETUP_QUERY), QUERY_TIMEOUT);
+            let query = monitor.node.replica.query_peer(
+                node_id,
+                peer,
+                Bytes::from_static(SETUP_QUERY),
+                QUERY_TIMEOUT,
+            );
             let report = match query.await {
                 Some(response) => serde_json::from_slice(&response).ok(),
-                None => lock(&app.stats.monitor.setups).get(&node_id).cloned(),
+                None => lock(&monitor.setups).get(&node_id).cloned(),
             };
             reports.extend(report.map(|report| (node_id, report)));
         }
 
-        *lock(&app.stats.monitor.setups) = reports;
+        *lock(&monitor.setups) = reports;
         tokio::time::sleep(QUERY_INTERVAL).await;
     }
 }

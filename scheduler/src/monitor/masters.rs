@@ -11,14 +11,13 @@ use tepui_raft_store::{DiskLevel, Status};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 
+use super::Monitor;
 use super::fault::HostFault;
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
-use crate::http::App;
-use crate::runtime::role::Role;
+use crate::replication::peer_reports::DISK_QUERY;
+use crate::replication::role::Role;
 
-/// The peer query for a master's [`DiskReport`]. Older masters send an empty response.
-pub(crate) const DISK_QUERY: &[u8] = b"disk";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between samples during a failover, whose duration is overstated by up to this plus two heartbeats.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,16 +55,16 @@ pub(super) struct Election {
 }
 
 /// Returns the leader, unless this master has lost contact with it.
-pub(super) fn find_leader(app: &App, status: &Status) -> Option<u64> {
-    let has_lost_contact = *app.role.borrow() == Role::Following { leader: None };
+pub(super) fn find_leader(monitor: &Monitor, status: &Status) -> Option<u64> {
+    let has_lost_contact = *monitor.node.role.borrow() == Role::Following { leader: None };
     // A blocked leader cannot step down.
-    let leads_alone = status.leader == Some(status.node_id) && !app.has_majority();
+    let leads_alone = status.leader == Some(status.node_id) && !monitor.node.has_majority();
 
     if has_lost_contact || leads_alone { None } else { status.leader }
 }
 
-pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
-    if find_leader(app, status).is_some() {
+pub(super) fn check_leader(monitor: &Monitor, status: &Status) -> Option<Problem> {
+    if find_leader(monitor, status).is_some() {
         return None;
     }
 
@@ -87,13 +86,13 @@ pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
     let cause = Cause::reported(&why, &remedy, "tepui raft status");
 
     let problem = Problem::new(problem::NO_LEADER, Subject::cluster(), "", cause);
-    let since_ms = lock(&app.stats.monitor.contact).last_ms.unwrap_or(app.info.started_wall_ms);
+    let since_ms = lock(&monitor.contact).last_ms.unwrap_or(monitor.node.info.started_wall_ms);
     Some(Problem { what: "The cluster has no leader".to_owned(), ..problem }.since(since_ms))
 }
 
 /// Reports the masters that have committed other entries than this one.
-pub(super) fn check_forks(app: &App) -> Vec<Problem> {
-    let diverged = app.replica.store().map(|store| store.diverged_members()).unwrap_or_default();
+pub(super) fn check_forks(monitor: &Monitor) -> Vec<Problem> {
+    let diverged = monitor.node.replica.store().map(|store| store.diverged_members()).unwrap_or_default();
     let problems = diverged.into_iter().map(|node_id| {
         let why = "a master was started from an older copy of its disk, and formed a majority without these writes";
         let remedy = "Copy the work directories of all masters first. Then `tepui raft recover` on its host keeps \
@@ -118,8 +117,8 @@ pub(super) fn check_copies(missing: impl IntoIterator<Item = (u64, usize)>) -> V
 }
 
 /// Checks this master's disk, and asks the members that Raft considers unfit about theirs.
-pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
-    let storage = app.replica.storage();
+pub(super) async fn check_disks(monitor: &Monitor, status: &Status) -> Vec<Problem> {
+    let storage = monitor.node.replica.storage();
     let own = DiskReport {
         is_low: storage.level >= DiskLevel::Low,
         is_full: storage.level >= DiskLevel::Full,
@@ -127,14 +126,18 @@ pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
         free_mib: storage.free_bytes.unwrap_or(0) >> 20,
         sync_p99_ms: storage.sync_p99.unwrap_or_default().as_millis() as u64,
     };
-    app.applied_state.disk_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+    monitor.node.applied_state.reports.disk.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
 
     let is_unfit =
         |id: &u64| *id != status.node_id && storage.unfit_members.contains(id) && !status.silent.contains(id);
     let queries =
         status.members.iter().filter(|(id, _)| is_unfit(id)).map(|(id, (peer, _))| {
-            let response =
-                app.replica.query_peer(*id, peer.clone(), Bytes::from_static(DISK_QUERY), QUERY_TIMEOUT);
+            let response = monitor.node.replica.query_peer(
+                *id,
+                peer.clone(),
+                Bytes::from_static(DISK_QUERY),
+                QUERY_TIMEOUT,
+            );
             async move {
                 describe_disk(status, *id, serde_json::from_slice(&response.await.unwrap_or_default()).ok())
             }
@@ -182,12 +185,12 @@ fn describe_disk(status: &Status, node_id: u64, report: Option<DiskReport>) -> O
 }
 
 /// Times elections.
-pub(super) async fn watch_leader(app: &App) {
-    let mut role = app.role.clone();
+pub(super) async fn watch_leader(monitor: &Monitor) {
+    let mut role = monitor.node.role.clone();
     loop {
-        sample_contact(app);
+        sample_contact(monitor);
 
-        let is_steady = lock(&app.stats.monitor.contact).steady_term.is_some();
+        let is_steady = lock(&monitor.contact).steady_term.is_some();
         let interval = if is_steady { STEADY_CONTACT_INTERVAL } else { CONTACT_INTERVAL };
         if let Ok(Err(_)) = tokio::time::timeout(interval, role.changed()).await {
             tokio::time::sleep(interval).await;
@@ -196,21 +199,21 @@ pub(super) async fn watch_leader(app: &App) {
 }
 
 impl LeaderContact {
-    fn refresh(&mut self, app: &App, now_ms: u64) {
-        if let Some(age) = self.steady_term.and_then(|term| app.replica.contact_age(term)) {
+    fn refresh(&mut self, monitor: &Monitor, now_ms: u64) {
+        if let Some(age) = self.steady_term.and_then(|term| monitor.node.replica.contact_age(term)) {
             self.last_ms = Some(now_ms.saturating_sub(age.as_millis() as u64));
         }
     }
 }
 
-fn sample_contact(app: &App) {
+fn sample_contact(monitor: &Monitor) {
     let now_ms = unix_time_ms();
-    let term = app.replica.status().term;
-    let registry = &app.applied_state.latest().registry;
+    let term = monitor.node.replica.status().term;
+    let registry = &monitor.node.applied_state.latest().registry;
     let Some(leader) = &registry.leader else { return };
 
-    let mut contact = lock(&app.stats.monitor.contact);
-    contact.refresh(app, now_ms);
+    let mut contact = lock(&monitor.contact);
+    contact.refresh(monitor, now_ms);
 
     if contact.epoch != registry.epoch {
         let epoch = registry.epoch;
@@ -224,7 +227,8 @@ fn sample_contact(app: &App) {
         contact.epoch = epoch;
     }
 
-    let has_leader = matches!(*app.role.borrow(), Role::Serving { .. } | Role::Following { leader: Some(_) });
+    let has_leader =
+        matches!(*monitor.node.role.borrow(), Role::Serving { .. } | Role::Following { leader: Some(_) });
     contact.steady_term = (has_leader && term == leader.term).then_some(term);
-    contact.refresh(app, now_ms);
+    contact.refresh(monitor, now_ms);
 }

@@ -37,22 +37,23 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 
+use crate::backup::ScheduleStatus;
+use crate::clock::ClockSkews;
+use crate::node::Node;
 pub(crate) use analyzer::run;
 pub(crate) use detect::tasks::task_health;
 pub(crate) use freshness::wait_until_settled;
 pub(crate) use history::EventQuery;
-pub(crate) use known_stalls::STALLS_QUERY;
-pub(crate) use limits::CERTIFICATE_QUERY;
-pub(crate) use master_setup::SETUP_QUERY;
-pub(crate) use masters::DISK_QUERY;
 pub(crate) use object::ObjectFilter;
 pub(crate) use queue::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
 pub(crate) use report::Report;
 pub(crate) use streams::{is_stalled, is_stream};
 
 /// What the monitor's background tasks share with each other and with request handlers.
-#[derive(Default)]
 pub(crate) struct Monitor {
+    node: Arc<Node>,
+    pub(crate) clocks: Arc<ClockSkews>,
+    pub(crate) backups: Arc<Mutex<ScheduleStatus>>,
     /// The most severe first, and then the dismissed ones.
     problems: ArcSwap<Vec<problem::Problem>>,
     freshness: Mutex<freshness::Freshness>,
@@ -67,6 +68,24 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
+    pub(crate) fn new(node: Arc<Node>) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            clocks: Arc::default(),
+            backups: Arc::default(),
+            problems: ArcSwap::default(),
+            freshness: Mutex::default(),
+            history: Mutex::default(),
+            jobs: Mutex::default(),
+            limits: ArcSwap::default(),
+            certificates: Mutex::default(),
+            setups: Mutex::default(),
+            api_ports: Mutex::default(),
+            has_local_backups: AtomicBool::default(),
+            contact: Mutex::default(),
+        })
+    }
+
     fn problems(&self) -> Arc<Vec<problem::Problem>> {
         self.problems.load_full()
     }

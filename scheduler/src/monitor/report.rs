@@ -19,8 +19,7 @@ use super::history::{EventQuery, MAX_RELATED_OBJECTS};
 use super::jobs::{role_of, with_drivers};
 use super::object::{ObjectFilter, Subject, abridge, shorten};
 use super::problem::{self, Cause, KINDS, Problem};
-use super::{freshness, is_stream, masters, members, streams};
-use crate::http::App;
+use super::{Monitor, freshness, is_stream, masters, members, streams};
 use crate::view::counts;
 use crate::view::viewer::Viewer;
 
@@ -30,7 +29,7 @@ const MAX_NAMED_USERS: usize = 10;
 
 /// The monitor's latest results, filtered by a viewer's rights.
 pub(crate) struct Report<'a> {
-    app: &'a App,
+    monitor: &'a Monitor,
     viewer: &'a Viewer,
     registry: Registry,
     local: Option<Arc<LocalView>>,
@@ -39,29 +38,29 @@ pub(crate) struct Report<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub(crate) fn new(app: &'a App, viewer: &'a Viewer) -> Self {
-        let registry = app.applied_state.latest().registry.clone();
-        let local = app.applied_state.local().map(|local| local.view);
+    pub(crate) fn new(monitor: &'a Monitor, viewer: &'a Viewer) -> Self {
+        let registry = monitor.node.applied_state.latest().registry.clone();
+        let local = monitor.node.applied_state.local().map(|local| local.view);
         // It is checked first, so that the problems are at least as new as it says.
-        let staleness = freshness::check(app);
-        Self { app, viewer, registry, local, staleness, problems: app.stats.monitor.problems() }
+        let staleness = freshness::check(monitor);
+        Self { monitor, viewer, registry, local, staleness, problems: monitor.problems() }
     }
 
     /// Returns the masters and the problems.
     pub(crate) fn cluster(&self, filter: ObjectFilter<'_>) -> Value {
-        let app = self.app;
+        let monitor = self.monitor;
         let registry = &self.registry;
-        let status = self.app.replica.status();
+        let status = self.monitor.node.replica.status();
 
-        let leader = masters::find_leader(app, &status);
-        let mut rows = members::list(&status, &app.replica.health(), leader);
-        members::mark_closed_ports(&mut rows, &lock(&app.stats.monitor.api_ports));
+        let leader = masters::find_leader(monitor, &status);
+        let mut rows = members::list(&status, &monitor.node.replica.health(), leader);
+        members::mark_closed_ports(&mut rows, &lock(&monitor.api_ports));
 
         let (problems, omitted) = self.list_problems(self.find_doubt(&status).as_ref(), filter);
 
         json!({
-            "now_ms": unix_time_ms(), "name": app.info.cluster, "cluster_id": *registry.cluster_id,
-            "version": env!("CARGO_PKG_VERSION"), "node_id": app.info.node_id, "leader": leader,
+            "now_ms": unix_time_ms(), "name": monitor.node.info.cluster, "cluster_id": *registry.cluster_id,
+            "version": env!("CARGO_PKG_VERSION"), "node_id": monitor.node.info.node_id, "leader": leader,
             "epoch": registry.epoch, "elected_ms": registry.leader.as_ref().map(|leader| leader.elected_wall_ms),
             "masters": rows, "problems": problems, "problems_omitted": omitted,
         })
@@ -76,7 +75,7 @@ impl<'a> Report<'a> {
         let tasks: usize =
             counts.tasks.iter().filter(|(state, _)| is_active(state)).map(|(_, number)| number).sum();
 
-        let local = self.app.applied_state.local();
+        let local = self.monitor.node.applied_state.local();
         let faulty = local
             .iter()
             .flat_map(|local| local.view.disk_faults.keys())
@@ -90,7 +89,7 @@ impl<'a> Report<'a> {
             "drivers": visible.drivers.values().filter(|driver| !driver.has_ended()).count(),
             "tasks": tasks, "running_tasks": counts.tasks.get("TASK_RUNNING").unwrap_or(&0),
             "total": counts.total, "allocated": counts.allocated,
-            "history": lock(&self.app.stats.monitor.history).render_capacity(),
+            "history": lock(&self.monitor.history).render_capacity(),
         })
     }
 
@@ -99,7 +98,7 @@ impl<'a> Report<'a> {
     /// # Errors
     /// A message about an invalid parameter.
     pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<Value, String> {
-        lock(&self.app.stats.monitor.history).query(query, &|subject| self.sees(subject))
+        lock(&self.monitor.history).query(query, &|subject| self.sees(subject))
     }
 
     pub(crate) fn streams(&self) -> Vec<Value> {
@@ -119,14 +118,14 @@ impl<'a> Report<'a> {
             sees_records,
             unix_time_ms(),
         );
-        detail["markers"] = streams::list_markers(driver, &lock(&self.app.stats.monitor.history));
+        detail["markers"] = streams::list_markers(driver, &lock(&self.monitor.history));
         detail["problems"] = self.problems_of("stream", name, None);
         Some(detail)
     }
 
     /// Returns the jobs as of the last poll of their drivers. Only the leader has any.
     pub(crate) fn jobs(&self) -> Vec<Value> {
-        let lists = lock(&self.app.stats.monitor.jobs).clone();
+        let lists = lock(&self.monitor.jobs).clone();
         let mut rows = Vec::new();
         for (driver, list) in
             with_drivers(&self.registry, &lists).filter(|(driver, _)| self.sees_status(driver))
@@ -181,7 +180,7 @@ impl<'a> Report<'a> {
 
     /// Returns the work that needs a secret, as part of a sentence. What the viewer may not see is only counted.
     pub(crate) fn describe_secret_users(&self, key: &str) -> Option<String> {
-        let jobs = lock(&self.app.stats.monitor.jobs).clone();
+        let jobs = lock(&self.monitor.jobs).clone();
         let may_run = |driver: &DriverRecord| self.registry.is_driver_pinned(driver);
         let uses = secrets::list_uses(&self.registry, &jobs, &may_run, &|other| other == key);
 
@@ -196,13 +195,13 @@ impl<'a> Report<'a> {
 
     /// Appends the use of the bounds and the expiries of credentials.
     pub(crate) fn write_limit_metrics(&self, text: &mut String) {
-        self.app.stats.monitor.limits.load().write_metrics(text, &|subject| self.sees(subject));
+        self.monitor.limits.load().write_metrics(text, &|subject| self.sees(subject));
     }
 
     /// Appends the numbers of problems. Standbys know only some, and leave these metrics to the leader.
     pub(crate) fn write_problem_metrics(&self, text: &mut String) {
-        let is_leader = self.app.role.borrow().is_leader();
-        let doubt = self.find_doubt(&self.app.replica.status());
+        let is_leader = self.monitor.node.role.borrow().is_leader();
+        let doubt = self.find_doubt(&self.monitor.node.replica.status());
         let open = self.iter_problems(doubt.as_ref()).filter(|problem| is_leader && self.lists(problem));
         let open: Vec<_> = open.collect();
 
@@ -235,7 +234,7 @@ impl<'a> Report<'a> {
 
     /// Appends the results of the scheduled jobs. Only the leader has any.
     pub(crate) fn write_job_metrics(&self, text: &mut String) {
-        let lists = lock(&self.app.stats.monitor.jobs).clone();
+        let lists = lock(&self.monitor.jobs).clone();
         let mut scheduled = Vec::new();
         for (driver, list) in
             with_drivers(&self.registry, &lists).filter(|(driver, _)| self.sees_status(driver))
@@ -271,7 +270,7 @@ impl<'a> Report<'a> {
 
     /// Returns why the last analysis proves nothing. That is decided now, because the analyzer itself may be blocked.
     fn find_doubt(&self, status: &Status) -> Option<Problem> {
-        masters::check_leader(self.app, status).or_else(|| self.staleness.clone())
+        masters::check_leader(self.monitor, status).or_else(|| self.staleness.clone())
     }
 
     fn iter_problems<'b>(&'b self, doubt: Option<&'b Problem>) -> impl Iterator<Item = &'b Problem> {

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use tepui_raft_store::OpenError;
 use tepui_scheduler_core::registry::{CodecError, Outcome};
 
+use crate::replication::level::UnsupportedLevel;
+
 /// Error of an offline operation. In every case nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -55,15 +57,4 @@ pub enum StateError {
     ReadAborted(tokio::task::JoinError),
     #[error("failed to bootstrap a cluster from this state: {0:?}")]
     BootstrapRejected(Box<Outcome>),
-}
-
-/// The state needs a newer build.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the cluster is at feature level {needed}, this build supports only {supported}: \
-     use a newer build, because the level cannot be lowered"
-)]
-pub struct UnsupportedLevel {
-    pub(super) needed: u32,
-    pub(super) supported: u32,
 }

@@ -9,48 +9,8 @@ use std::path::{Path, PathBuf};
 use tepui_scheduler_core::Registry;
 
 use super::OfflineError;
-use crate::artifacts::find_references;
-use crate::backup::{Coverage, StoredFile, archive};
-
-/// The files in a backup or in a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct FileSummary {
-    pub checkpoint_files: usize,
-    pub artifacts: usize,
-    /// What jobs need, and what is or may be missing.
-    pub warnings: Vec<String>,
-    /// What jobs need, and no backup of the masters includes.
-    pub not_covered: Vec<String>,
-}
-
-impl FileSummary {
-    pub(super) fn new(registry: &Registry, files: &[StoredFile], mut warnings: Vec<String>) -> Self {
-        let mut missing = find_references(registry);
-        let mut artifacts = 0;
-        for file in files {
-            if let StoredFile::Artifact(id) = file {
-                missing.remove(id);
-                artifacts += 1;
-            }
-        }
-
-        warnings.extend(missing.iter().map(|id| {
-            format!(
-                "artifact {id} is in use but not included; upload it again, or submit again or remove the \
-                 stopped or failed driver that names it"
-            )
-        }));
-        Self { checkpoint_files: files.len() - artifacts, artifacts, warnings, not_covered: Vec::new() }
-    }
-
-    /// Adds what a backup of `registry` cannot cover.
-    pub(super) fn with_coverage(mut self, registry: &Registry) -> Self {
-        let coverage = Coverage::assess(registry);
-        self.warnings.extend(coverage.warnings);
-        Self { not_covered: coverage.not_covered, ..self }
-    }
-}
+use crate::backup::summary::FileSummary;
+use crate::backup::{StoredFile, archive};
 
 /// Where the files of a new cluster come from.
 pub(super) enum FileSource {

@@ -7,7 +7,7 @@
 mod error;
 mod files;
 mod keys;
-pub(crate) mod replay;
+mod replay;
 #[cfg(test)]
 mod tests;
 
@@ -24,17 +24,19 @@ use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, Peer, Pos
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::fs::AtomicWrite;
 
-pub use self::error::{OfflineError, StateError, UnsupportedLevel};
+pub use self::error::{OfflineError, StateError};
 use self::files::FileSource;
-pub use self::files::FileSummary;
 pub use self::keys::KeySource;
 use self::replay::Replay;
+pub use crate::backup::summary::FileSummary;
+use crate::backup::summary::read_archive;
 use crate::backup::{archive, find_checkpoint_owners};
+use crate::layout::{RAFT_DIR, REJOINED_FILE};
+use crate::replication::level;
+pub use crate::replication::level::UnsupportedLevel;
 use crate::security::state::{self, CachedState};
-
-/// Subdirectory of a master's working directory that holds the Raft store.
-pub(crate) const RAFT_DIR: &str = "raft";
 
 /// Summary of a replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -100,7 +102,7 @@ pub fn verify_backup(path: &Path) -> Result<BackupReport, OfflineError> {
 /// Reads and verifies an archive or a bare snapshot.
 fn read_backup(path: &Path) -> Result<(BackupInfo, Registry, FileSummary), OfflineError> {
     let file_error = |source| OfflineError::File { path: path.to_owned(), source };
-    let read_registry = |input: &mut dyn Read| replay::read_registry(input, FEATURE_LEVEL);
+    let read_registry = |input: &mut dyn Read| level::read_registry(input, FEATURE_LEVEL);
 
     if !archive::is_archive(path).map_err(file_error)? {
         let (info, registry) = tepui_raft_store::read_backup(path, read_registry)?;
@@ -112,22 +114,6 @@ fn read_backup(path: &Path) -> Result<(BackupInfo, Registry, FileSummary), Offli
     }
 
     read_archive(&mut BufReader::new(fs::File::open(path).map_err(file_error)?)).map_err(file_error)
-}
-
-/// Reads and verifies an archive.
-pub(crate) fn read_archive(input: &mut dyn Read) -> io::Result<(BackupInfo, Registry, FileSummary)> {
-    let read_registry = |input: &mut dyn Read| replay::read_registry(input, FEATURE_LEVEL);
-    let contents = archive::read(
-        input,
-        |input, bytes| {
-            tepui_raft_store::read_backup_from(input, bytes, read_registry).map_err(io::Error::other)
-        },
-        |file, content| file.verify(content),
-    )?;
-
-    let (info, registry) = contents.snapshot;
-    let files = FileSummary::new(&registry, &contents.files, contents.warnings).with_coverage(&registry);
-    Ok((info, registry, files))
 }
 
 fn last_position(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
@@ -336,7 +322,7 @@ pub async fn recover(
         registry,
     };
     let report = bootstrap(work_dir, replica.node_id, peer_info, state).await?;
-    crate::server::rejoin::inherit_node_id(source_dir, work_dir)
+    inherit_node_id(source_dir, work_dir)
         .map_err(|source| OfflineError::File { path: work_dir.to_owned(), source })?;
     Ok(report)
 }
@@ -434,4 +420,12 @@ fn fence_checkpoint_owners(registry: &mut Registry) {
         record.replace.get_or_insert_default();
         registry.drivers.insert(name.into(), driver);
     }
+}
+
+/// Lets a directory that was recovered from a master's start with that master's flags.
+fn inherit_node_id(source_dir: &Path, work_dir: &Path) -> io::Result<()> {
+    if !source_dir.join(REJOINED_FILE).exists() {
+        return Ok(());
+    }
+    AtomicWrite::new(&work_dir.join(REJOINED_FILE)).write(&[])
 }

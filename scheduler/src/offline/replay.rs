@@ -1,6 +1,4 @@
 //! Offline replay of the replicated state: reads a snapshot and applies log entries without a running master.
-//!
-//! Also holds the feature level check, which rejects a state that needs a newer build.
 
 use std::io::{Read, Write};
 
@@ -9,23 +7,8 @@ use tepui_raft_store::{Entry, StateMachine};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::decode_envelope;
 
-use super::{StateError, UnsupportedLevel};
-
-/// Checks that this build supports the state's feature level.
-///
-/// # Errors
-/// Names both levels.
-pub(crate) fn check_level(registry: &Registry, supported: u32) -> Result<(), UnsupportedLevel> {
-    let needed = registry.feature_level;
-    if needed <= supported { Ok(()) } else { Err(UnsupportedLevel { needed, supported }) }
-}
-
-/// Reads a registry from a snapshot and checks its feature level.
-pub(crate) fn read_registry(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow::Error> {
-    let registry = Registry::read_snapshot(input)?;
-    check_level(&registry, level)?;
-    Ok(registry)
-}
+use super::StateError;
+use crate::replication::level::{check_level, read_registry};
 
 /// State machine that replays a log to its end.
 pub(crate) struct Replay {

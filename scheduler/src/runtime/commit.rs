@@ -11,7 +11,7 @@ use tepui_raft_store::{Lead, NodeId};
 use tepui_scheduler_core::registry::{Envelope, RejectReason, encode_envelope};
 use tepui_scheduler_core::{Now, Operation, Outcome, ProposalId, Registry};
 
-use crate::runtime::replica::Replica;
+use crate::replication::replica::Replica;
 
 /// The proposal ID of direct commits. The core's IDs start at 1.
 pub(super) const DIRECT_PROPOSAL: ProposalId = 0;

@@ -22,11 +22,11 @@ use tepui_scheduler_core::{Change, Effect, ProposalId, Reply, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::http::access::AuditLog;
-use crate::runtime::applied_state::AppliedState;
-use crate::runtime::replica::{Proposed, Replica};
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::{Proposed, Replica};
 use crate::runtime::streams::{ConnectionId, StreamTable};
 use crate::runtime::timers::Clock;
+use crate::security::audit::AuditLog;
 use crate::stats::Stats;
 
 /// A proposal that failed or whose outcome is unknown.

@@ -25,13 +25,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
 use crate::runtime::commit::{self, PendingCommit};
 use crate::runtime::effects::{EffectRunner, FailedProposal};
 use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::own_host;
-use crate::runtime::replica::Replica;
-use crate::runtime::role::Role;
 use crate::runtime::streams::ConnectionId;
 use crate::runtime::timers::Clock;
 use crate::stats::Metrics;

@@ -16,8 +16,8 @@ use tepui_scheduler_core::registry::{ChangeSecurity, ConsistencyCheck};
 use tepui_scheduler_core::{Operation, OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::replication::launch_gate::LaunchTicket;
 use crate::runtime::commit::{CommitError, PendingCommit};
-use crate::runtime::launch_gate::LaunchTicket;
 use crate::runtime::streams::StreamReceiver;
 use crate::runtime::wording::Wording;
 

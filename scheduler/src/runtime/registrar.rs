@@ -12,8 +12,8 @@ use tepui_raft_store::{Entry, NodeId, StateMachine};
 use tepui_scheduler_core::registry::decode_envelope;
 use tepui_scheduler_core::{Operation, Outcome, Registry};
 
-use crate::offline::replay::{self, check_level};
-use crate::runtime::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::replication::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::replication::level::{self, check_level};
 use crate::runtime::background::consistency_check::{CheckResults, ConsistencyChecker};
 use crate::runtime::commit::{DIRECT_PROPOSAL, encode_outcome};
 
@@ -148,26 +148,12 @@ impl StateMachine for Registrar {
     }
 
     fn answer(&self, request: &[u8]) -> Bytes {
-        if request == crate::monitor::DISK_QUERY {
-            return Bytes::copy_from_slice(&self.applied_state.disk_report.load());
-        }
-        if request == crate::monitor::CERTIFICATE_QUERY {
-            return Bytes::copy_from_slice(&self.applied_state.certificate_report.load());
-        }
-        if request == crate::monitor::SETUP_QUERY {
-            return Bytes::copy_from_slice(&self.applied_state.setup_report.load());
-        }
-        if request == crate::monitor::STALLS_QUERY {
-            return Bytes::copy_from_slice(&self.applied_state.stall_report.load());
-        }
-        if request == crate::copy_check::COPIES_QUERY {
-            return self.applied_state.copy_reporter.respond();
-        }
-        self.checker.results.respond(self.node_id, request)
+        let report = self.applied_state.reports.respond(request);
+        report.unwrap_or_else(|| self.checker.results.respond(self.node_id, request))
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {
-        self.registry = replay::read_registry(input, self.level)?;
+        self.registry = level::read_registry(input, self.level)?;
         self.checker.reset(&self.registry);
         self.applied_state.reset(self.published(last_index));
         Ok(())

@@ -10,10 +10,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::Value;
-use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::v1::scheduler::Call;
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_raft_store::{
     Applied, Entry, Lead, Leadership, Members, Peer, ProposeError, ReadError, StateMachine, Status,
 };
@@ -23,14 +22,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
 use crate::runtime::commit::CommitError;
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{EventLoop, Parts};
 use crate::runtime::handle::{EventLoopHandle, Unavailable};
 use crate::runtime::registrar::Registrar;
-use crate::runtime::replica::Replica;
-use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamReceiver, StreamTable};
 use crate::runtime::wording::Wording;
 use crate::stats::{Metrics, Stats};

@@ -16,8 +16,8 @@ use tepui_proto::{MediaType, duration};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::{ExecutorKey, FrameworkId, TaskKey, from_wire};
 
-use crate::http::access::DRIVER_TOKEN_HEADER;
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::security::DRIVER_TOKEN_HEADER;
 
 /// The wording of the messages on one stream.
 #[derive(Debug, PartialEq)]

@@ -3,13 +3,14 @@
 //! It is kept in memory, so a new leader observes for a whole quiet period before it reports that there is none.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
 use axum::response::Response;
 use futures::StreamExt;
 use tepui_http::join::UserSupport;
+use tepui_scheduler_core::registry::SecurityState;
 use tepui_std_ext::sync::lock;
 use tepui_tls::Mode;
 
@@ -21,12 +22,12 @@ const MAX_OBSERVATION_BYTES: usize = 400;
 const OVERFLOW: &str = "further plain clients or denials";
 
 #[derive(Default)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     /// Since when this master has been the leader in mode `mixed`.
     observing_since: Option<Instant>,
     observations: BTreeMap<String, Observation>,
     /// The latest call of each agent over TLS, by host ID.
-    pub(super) links: BTreeMap<String, AgentLink>,
+    pub(crate) links: BTreeMap<String, AgentLink>,
 }
 
 struct Observation {
@@ -34,15 +35,15 @@ struct Observation {
     last_seen: Instant,
 }
 
-pub(super) struct AgentLink {
-    pub(super) agent_id: String,
-    pub(super) policy_version: String,
+pub(crate) struct AgentLink {
+    pub(crate) agent_id: String,
+    pub(crate) policy_version: String,
     /// `None` for an agent of an earlier release.
-    pub(super) user_support: Option<UserSupport>,
+    pub(crate) user_support: Option<UserSupport>,
 }
 
 impl Activity {
-    pub(super) fn set_observing(&mut self, is_observing: bool) {
+    pub(crate) fn set_observing(&mut self, is_observing: bool) {
         self.observing_since = is_observing.then(|| self.observing_since.unwrap_or_else(Instant::now));
     }
 
@@ -64,7 +65,7 @@ impl Activity {
     }
 
     /// Lists what is open now or was seen within `period`.
-    pub(super) fn list_recent(&self, period: Duration) -> Vec<String> {
+    pub(crate) fn list_recent(&self, period: Duration) -> Vec<String> {
         let all = self.observations.iter();
         let recent = all.filter(|(_, seen)| seen.open_responses > 0 || seen.last_seen.elapsed() < period);
         let mut recent: Vec<String> = recent.map(|(text, _)| text.clone()).collect();
@@ -103,6 +104,20 @@ impl Drop for PlainClient {
 }
 
 impl Security {
+    pub(crate) fn activity(&self) -> MutexGuard<'_, Activity> {
+        lock(&self.activity)
+    }
+
+    /// Closes the streams of hosts that were deleted between two states.
+    pub(crate) fn evict_revoked(&self, before: &SecurityState, after: &SecurityState) {
+        // Each change adds at most one host. Waking every stream for each join would take quadratic time.
+        let changes = after.settings.version.saturating_sub(before.settings.version);
+        if after.hosts.len() as u64 != before.hosts.len() as u64 + changes {
+            lock(&self.activity).links.retain(|host, _| after.hosts.contains_key(host.as_str()));
+            self.restrictions.send_replace(());
+        }
+    }
+
     /// Records a client that `strict` would refuse for lack of TLS.
     pub(crate) fn note_plain_client(self: &Arc<Self>, who: String) -> PlainClient {
         let key = lock(&self.activity).observe(&format!("plain HTTP: {who}"), 1);

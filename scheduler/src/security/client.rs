@@ -124,7 +124,7 @@ async fn create_admin(
 }
 
 /// Returns the policy that a master has in effect, and the ID of its sealing key.
-pub(super) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Result<(Policy, Option<String>)> {
+pub(crate) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Result<(Policy, Option<String>)> {
     let (status, headers, body) = send(tls, address, POLICY_PATH, None).await?;
     anyhow::ensure!(status != StatusCode::NOT_FOUND, "its release has no TLS; upgrade it");
     let policy = serde_json::from_slice(&body).ok().context(status)?;
@@ -132,7 +132,7 @@ pub(super) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Resu
 }
 
 /// Gives a master the keys of `ring`, or asks it to distribute its own.
-pub(super) async fn send_keys(tls: &Tls, address: &str, ring: Option<&KeyRing>) -> anyhow::Result<()> {
+pub(crate) async fn send_keys(tls: &Tls, address: &str, ring: Option<&KeyRing>) -> anyhow::Result<()> {
     let request = to_json(&ring.map(KeyRing::encode));
     let exchange = send(Some(tls), address, KEYS_PATH, Some(&request));
     let (status, _, body) = tokio::time::timeout(POLICY_TIMEOUT, exchange).await??;

@@ -4,11 +4,16 @@
 //! current: that is the one that opens the newest CA.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use tepui_std_ext::sync::lock;
 use tepui_tls::{SealingKey, TlsError};
 
+use super::state::sealing_key_path;
+use super::{ActiveState, Security};
+
 /// Bounds the requests that carry a ring.
-pub(super) const MAX_KEYS: usize = 1_000;
+pub(crate) const MAX_KEYS: usize = 1_000;
 
 /// The sealing keys that a cluster has had. Never empty.
 #[derive(Clone, Debug)]
@@ -38,13 +43,13 @@ impl KeyRing {
         tepui_tls::write_private(path, (self.encode() + "\n").as_bytes())
     }
 
-    pub(super) fn parse(text: &str) -> Result<Self, TlsError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, TlsError> {
         let mut lines = text.split_whitespace();
         let first = lines.next().unwrap_or_default();
         std::iter::once(first).chain(lines).map(SealingKey::parse).collect::<Result<_, _>>().map(Self)
     }
 
-    pub(super) fn encode(&self) -> String {
+    pub(crate) fn encode(&self) -> String {
         self.0.iter().map(SealingKey::encode).collect::<Vec<_>>().join("\n")
     }
 
@@ -74,6 +79,46 @@ impl KeyRing {
     pub(super) fn find(&self, context: &str, sealed: &[u8]) -> Result<&SealingKey, TlsError> {
         self.0.iter().rfind(|key| key.open(context, sealed).is_ok()).ok_or(TlsError::Unseal)
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AddKeysError {
+    #[error("the security mode is off")]
+    ModeOff,
+    #[error(
+        "a cluster keeps at most {MAX_KEYS} sealing keys; delete the first lines of security/sealing.key on all \
+         masters and restart them"
+    )]
+    TooMany,
+    #[error(transparent)]
+    Write(#[from] TlsError),
+}
+
+impl Security {
+    /// Makes further keys durable and usable, and returns the whole ring. Blocks.
+    pub(crate) fn add_keys(&self, keys: &KeyRing) -> Result<Arc<KeyRing>, AddKeysError> {
+        let _exclusive = lock(&self.refresh_lock);
+        let mut active = ActiveState::clone(&self.active.load());
+        let signer = active.signer.as_mut().ok_or(AddKeysError::ModeOff)?;
+
+        let ring = Arc::new(KeyRing::clone(&signer.key_ring).merge(keys));
+        if ring.keys().len() == signer.key_ring.keys().len() {
+            return Ok(ring);
+        }
+        if ring.keys().len() > MAX_KEYS {
+            return Err(AddKeysError::TooMany);
+        }
+
+        ring.write(&sealing_key_path(&self.config.work_dir))?;
+        signer.key_ring = ring.clone();
+        self.active.store(Arc::new(active));
+        Ok(ring)
+    }
+}
+
+/// Returns the associated data of a sealed value. Stored secrets depend on this text.
+pub(crate) fn secret_context(role: &str, name: &str) -> String {
+    format!("secret {role} {name}")
 }
 
 #[cfg(test)]

@@ -22,12 +22,12 @@ pub const STRICT_PATH: &str = "/tepui/v1/security/strict";
 pub const ROTATE_PATH: &str = "/tepui/v1/security/rotate";
 /// Like [`STRICT_PATH`], with a [`KeyRotation`].
 pub const ROTATE_KEY_PATH: &str = "/tepui/v1/security/rotate-key";
-pub(super) const KEYS_PATH: &str = "/tepui/v1/security/keys";
-pub(super) const ADMIN_PATH: &str = "/tepui/v1/security/admin";
+pub(crate) const KEYS_PATH: &str = "/tepui/v1/security/keys";
+pub(crate) const ADMIN_PATH: &str = "/tepui/v1/security/admin";
 /// Header of the policy in mode `off`: the fingerprint of the master's sealing key.
-pub(super) const KEY_ID_HEADER: &str = "tepui-sealing-key-id";
-pub(super) const ADMIN_REQUEST_CONTEXT: &str = "admin request";
-pub(super) const ADMIN_RESPONSE_CONTEXT: &str = "admin response";
+pub(crate) const KEY_ID_HEADER: &str = "tepui-sealing-key-id";
+pub(crate) const ADMIN_REQUEST_CONTEXT: &str = "admin request";
+pub(crate) const ADMIN_RESPONSE_CONTEXT: &str = "admin response";
 
 /// A request for a token.
 #[derive(Default, Serialize, Deserialize)]
@@ -183,10 +183,10 @@ pub struct HostInfo {
 
 /// The response to a joining master.
 #[derive(Serialize, Deserialize)]
-pub(super) struct MasterGrant {
+pub(crate) struct MasterGrant {
     /// The key ring.
-    pub(super) sealing_key: String,
-    pub(super) state: CachedState,
+    pub(crate) sealing_key: String,
+    pub(crate) state: CachedState,
     /// Whether plain connections are still accepted, and guarded by a cluster secret.
-    pub(super) needs_secret: bool,
+    pub(crate) needs_secret: bool,
 }

@@ -1,37 +1,23 @@
-//! Cluster security on a master: the CA, this master's certificate, tokens, joining, and the mode.
+//! Cluster security on a master: the CA, this master's certificate and the mode. `security_admin` changes them.
 //!
 //! The registry is the source of truth. A master needs its certificate before it can replicate, so it caches the mode
 //! and the CAs on disk, and adopts only newer versions of them.
 //!
 //! ```text
 //! state        the cache and the sealed CAs          startup     bootstrap, join or load
-//! api          routes and the commit of changes      messages    their JSON
-//! hosts        joining, renewal, agent IDs           tokens      creation and revocation
-//! transitions  enable, strict, CA rotation           activity    who still uses plain HTTP or an old CA
-//! users        the rights of users and teams         handover    drivers change their owner
-//! separation   who shares a Unix user                postdated   tokens from a fast clock
-//! key_ring     the file of sealing keys              key_rotation   replaces the sealing key
-//! client       calls to other masters                reload      replaceable passwords and ACLs
+//! key_ring     the file of sealing keys              activity    who still uses plain HTTP or an old CA
+//! client       calls to other masters                messages    the JSON of the management API
+//! reload       replaceable passwords and ACLs        audit       the audit log
 //! ```
 
-mod activity;
-pub(crate) mod api;
-mod client;
-mod handover;
-pub(crate) mod hosts;
-mod key_ring;
-mod key_rotation;
+pub(crate) mod activity;
+pub(crate) mod audit;
+pub(crate) mod client;
+pub(crate) mod key_ring;
 pub mod messages;
-mod postdated;
 mod reload;
-mod separation;
 mod startup;
 pub(crate) mod state;
-#[cfg(test)]
-mod tests;
-mod tokens;
-mod transitions;
-pub(crate) mod users;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,58 +38,14 @@ use tokio::sync::watch;
 
 pub(crate) use self::client::join as join_with_token;
 pub use self::client::{enable, recover_admin};
-pub(crate) use self::hosts::{agent_host, speaks_for};
 pub use self::key_ring::KeyRing;
-pub use self::reload::Reloader;
 use self::state::{CachedState, Signer};
 use crate::config::Config;
-use crate::http::App;
-use crate::runtime::role::Role;
 
-/// Interval between checks of this master's certificate.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between reads of the operator's certificate.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 
 /// How long after a rotation the tokens of downloads under the previous key stay valid.
 const PREVIOUS_KEY_GRACE: Duration = Duration::from_mins(5);
-
-/// Security settings of one master.
-#[derive(Clone, Debug)]
-pub struct SecurityConfig {
-    /// Bootstraps the cluster in mode `strict`, and refuses to start in mode `off`.
-    pub secure: bool,
-    /// File with the token to join with. `Config::join` then lists API addresses.
-    pub token_file: Option<PathBuf>,
-    /// Where a bootstrap writes the administrator's client file, if not to the working directory.
-    pub admin_file: Option<PathBuf>,
-    /// Lifetime of the certificates that this master issues.
-    pub certificate_lifetime: Duration,
-    /// Files with the operator's own certificate chain and its key.
-    pub operator_certificate: Option<(PathBuf, PathBuf)>,
-    /// Networks whose frameworks may use plain HTTP in mode `strict`.
-    pub plain_clients_from: Vec<IpNet>,
-    /// Origins whose web pages may make calls, as browsers write them.
-    pub allowed_origins: Vec<String>,
-    pub acls: Option<Arc<Acls>>,
-    pub audit_log: Option<PathBuf>,
-}
-
-impl Default for SecurityConfig {
-    fn default() -> Self {
-        Self {
-            secure: false,
-            token_file: None,
-            admin_file: None,
-            certificate_lifetime: tepui_tls::CERTIFICATE_LIFETIME,
-            operator_certificate: None,
-            plain_clients_from: Vec::new(),
-            allowed_origins: Vec::new(),
-            acls: None,
-            audit_log: None,
-        }
-    }
-}
 
 /// Why security cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -126,13 +68,13 @@ pub enum SecurityError {
 
 /// The security state that is in effect.
 #[derive(Clone, Default)]
-struct ActiveState {
-    cached: CachedState,
+pub(crate) struct ActiveState {
+    pub(crate) cached: CachedState,
     /// `None` in mode `off`.
-    signer: Option<Signer>,
+    pub(crate) signer: Option<Signer>,
     /// The sealing key before the last rotation, and when it was replaced.
     previous_key: Option<(Arc<SealingKey>, Instant)>,
-    policy: Policy,
+    pub(crate) policy: Policy,
     /// When this master renews its certificate, in Unix seconds.
     renew_at_s: u64,
     /// The start of that certificate. Before it, the master also renews, because its clock was fast.
@@ -152,7 +94,7 @@ pub(crate) struct Security {
     /// Serializes the writers of `active` and of the cache.
     refresh_lock: Mutex<()>,
     /// Serializes changes to the registry, each of which depends on the previous version.
-    commit_lock: tokio::sync::Mutex<()>,
+    pub(crate) commit_lock: tokio::sync::Mutex<()>,
     /// Signals open streams to check whether they are still allowed.
     restrictions: watch::Sender<()>,
     activity: Mutex<activity::Activity>,
@@ -215,7 +157,7 @@ impl Security {
     }
 
     /// Returns whether the registry has moved to a sealing key that this master must fetch first.
-    fn lacks_key(&self, registry: &Registry) -> bool {
+    pub(crate) fn lacks_key(&self, registry: &Registry) -> bool {
         let settings = &registry.security.settings;
         let Some((ring, newest)) = self.key_ring().zip(settings.authorities.last()) else { return false };
         self.active.load().cached.is_superseded_by(settings)
@@ -228,6 +170,14 @@ impl Security {
 
     pub(crate) fn allowed_origins(&self) -> &[String] {
         &self.config.security.allowed_origins
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub(crate) fn active(&self) -> Arc<ActiveState> {
+        self.active.load_full()
     }
 
     pub(crate) fn tls(&self) -> &Tls {
@@ -243,7 +193,7 @@ impl Security {
         self.active.load().policy.version.clone()
     }
 
-    fn is_stale(&self, registry: &Registry) -> bool {
+    pub(crate) fn is_stale(&self, registry: &Registry) -> bool {
         let active = self.active.load();
         self.can_adopt(registry) || !(active.valid_from_s..active.renew_at_s).contains(&unix_now())
     }
@@ -320,7 +270,7 @@ impl Security {
         Ok(())
     }
 
-    fn load_operator_certificate(&self) -> Result<(), SecurityError> {
+    pub(crate) fn load_operator_certificate(&self) -> Result<(), SecurityError> {
         let Some((chain, key)) = &self.config.security.operator_certificate else { return Ok(()) };
         let pem = tepui_tls::read_text(chain)?;
         let loaded = self.tls.set_operator_certificate(&pem, &tepui_tls::read_text(key)?);
@@ -331,57 +281,7 @@ impl Security {
     }
 }
 
-/// Keeps the security state current until the master stops.
-pub(crate) async fn maintain(app: Arc<App>) {
-    let mut versions = app.applied_state.watch_security();
-    let mut role = app.role.clone();
-    let mut reloads = tokio::time::interval(RELOAD_INTERVAL);
-    reloads.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut known = app.applied_state.latest().registry.security.clone();
-    let mut postdated = postdated::PostdatedTokens::default();
-
-    loop {
-        app.stop.run_until_cancelled(Box::pin(key_rotation::fetch_missing_key(&app))).await;
-        refresh(&app).await;
-        let before = std::mem::replace(&mut known, app.applied_state.latest().registry.security.clone());
-        api::evict_revoked(&app, &before, &known);
-
-        let is_serving = matches!(*role.borrow_and_update(), Role::Serving { .. });
-        let mode = app.security.tls.mode();
-        lock(&app.security.activity).set_observing(is_serving && mode == Mode::Mixed);
-        if is_serving {
-            startup::commit_bootstrap(&app).await;
-        }
-
-        tokio::select! {
-            () = app.stop.cancelled() => return,
-            Ok(()) = versions.changed() => {}
-            Ok(()) = role.changed() => {}
-            () = tokio::time::sleep(CHECK_INTERVAL), if mode != Mode::Off => {}
-            _ = reloads.tick() => {
-                let security = app.security.clone();
-                let reload = tokio::task::spawn_blocking(move || security.load_operator_certificate());
-                if let Ok(Err(error)) = reload.await {
-                    tracing::warn!(%error, "failed to reload --tls-cert; keeping the previous certificate");
-                }
-                app.stop.run_until_cancelled(Box::pin(postdated.expire(&app, is_serving))).await;
-            }
-        }
-    }
-}
-
-/// Catches up with the registry. A master that cannot do so exits, since it would enforce outdated settings.
-async fn refresh(app: &App) {
-    let security = app.security.clone();
-    let latest = app.applied_state.latest();
-    if security.is_stale(&latest.registry)
-        && let Ok(Err(error)) = tokio::task::spawn_blocking(move || security.refresh(&latest.registry)).await
-    {
-        app.applied_state.fail(error.to_string());
-    }
-}
-
-fn to_json(message: &impl serde::Serialize) -> Vec<u8> {
+pub(crate) fn to_json(message: &impl serde::Serialize) -> Vec<u8> {
     // Serializing fails only for maps whose keys are not strings, which no message has.
     serde_json::to_vec(message).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Reloading: the settings that a running master can replace.
+//! The passwords and ACLs in effect, which a running master can replace.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -6,56 +6,8 @@ use std::sync::{Arc, OnceLock};
 use tepui_proto::basic::Credentials;
 
 use super::{Acls, Security, SecurityError};
-use crate::http::App;
-use crate::{Authentication, RateLimits};
 
 const MAX_ACL_VERSIONS: usize = 1024;
-
-/// Handle that replaces settings of a running master. After an error, the previous value stays in effect.
-#[derive(Clone)]
-pub struct Reloader(pub(crate) Arc<App>);
-
-impl Reloader {
-    /// Replaces the passwords.
-    ///
-    /// # Errors
-    /// If no client could authenticate any more.
-    pub fn set_credentials(&self, credentials: Credentials) -> Result<(), SecurityError> {
-        let Authentication { readonly, readwrite, frameworks, .. } = self.0.authentication;
-        if (readonly || readwrite || frameworks)
-            && credentials.is_empty()
-            && !self.0.security.config.security.secure
-        {
-            return Err(SecurityError::Usage("authentication is enabled, but the file lists no principal"));
-        }
-
-        self.0.security.set_credentials(credentials);
-        Ok(())
-    }
-
-    /// Replaces the ACLs.
-    ///
-    /// # Errors
-    /// If the master started without ACLs, has seen too many versions of them, or is stopping.
-    pub async fn set_acls(&self, acls: Acls) -> Result<(), SecurityError> {
-        let acls = Arc::new(acls);
-        self.0.security.set_acls(&acls)?;
-        self.0.handle.set_acls(acls).await.map_err(|_| SecurityError::Usage("the master is stopping"))
-    }
-
-    /// Replaces the rate limits.
-    pub fn set_rate_limits(&self, limits: &RateLimits) {
-        self.0.rate_limiter.set_limits(limits);
-    }
-
-    /// Reads the operator's certificate again, if there is one.
-    ///
-    /// # Errors
-    /// If it is unreadable or does not match its key.
-    pub fn reload_certificate(&self) -> Result<(), SecurityError> {
-        self.0.security.load_operator_certificate()
-    }
-}
 
 /// Every distinct version of the ACLs. None is freed, so that a decision borrows its rules without a lock.
 pub(super) struct AclVersions {
@@ -77,7 +29,7 @@ impl Security {
         Some(versions[current.load(Ordering::Acquire)].get().expect("a version is set before it is current"))
     }
 
-    fn set_acls(&self, acls: &Arc<Acls>) -> Result<(), SecurityError> {
+    pub(crate) fn set_acls(&self, acls: &Arc<Acls>) -> Result<(), SecurityError> {
         let AclVersions { versions, current } =
             self.acls.as_ref().ok_or(SecurityError::Usage("adding --acls requires a restart"))?;
         let index = versions.iter().position(|version| version.get_or_init(|| acls.clone()) == acls);

@@ -2,7 +2,6 @@
 //!
 //! This precedes the opening of the Raft store and the listeners, so a secure master never serves in mode `off`.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tepui_scheduler_core::registry::{SecurityMode, SecuritySettings};
@@ -10,16 +9,8 @@ use tepui_tls::{JoinToken, SealingKey};
 
 use super::messages::ClientAccess;
 use super::state::{CachedState, SECURITY_DIR, Signer};
-use super::{Security, SecurityError, client, tokens, transitions};
+use super::{Security, SecurityError, client};
 use crate::config::Config;
-use crate::http::App;
-
-impl Config {
-    /// Returns the path to which a secure bootstrap writes the administrator's client file.
-    pub fn admin_file(&self) -> PathBuf {
-        self.security.admin_file.clone().unwrap_or_else(|| self.work_dir.join("admin.toml"))
-    }
-}
 
 impl Security {
     /// Sets up security for the master at `api_address`.
@@ -93,26 +84,12 @@ fn bootstrap(config: &Config, has_log: bool) -> Result<CachedState, SecurityErro
     Ok(cached)
 }
 
-/// Commits the CA and the administrator of a new cluster, unless that has been done. The caller retries.
-pub(super) async fn commit_bootstrap(app: &App) {
-    let active = app.security.active.load_full();
-    let token = active.cached.admin_token.as_deref().and_then(|token| JoinToken::parse(token).ok());
-    let Some(token) = token else { return };
-    let Some(signer) = &active.signer else { return };
-
-    let admin = tokens::add_admin(&token.id, &token.secret_digest());
-    let change = transitions::add_first_ca(admin, signer, SecurityMode::Strict);
-    if let Err(error) = app.handle.change_security(change).await {
-        tracing::debug!(%error, "the CA is not committed yet");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tepui_scheduler_core::Registry;
 
     use super::*;
-    use crate::offline::RAFT_DIR;
+    use crate::layout::RAFT_DIR;
 
     #[tokio::test]
     async fn an_interrupted_bootstrap_keeps_its_ca_and_token_and_is_strict_before_any_commit() {

@@ -19,22 +19,22 @@ pub(super) const SECURITY_DIR: &str = "security";
 const STATE_FILE: &str = "security/state.json";
 const REPAIR_ADVICE: &str = "copy it from another master, or run `tepui raft rejoin --token-file`";
 const FORMAT_VERSION: u32 = 1;
-pub(super) const CA_KEY_CONTEXT: &str = "ca key";
+pub(crate) const CA_KEY_CONTEXT: &str = "ca key";
 
 /// What a master needs before it can replicate.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct CachedState {
     pub(super) format: u32,
-    pub(super) mode: Mode,
+    pub(crate) mode: Mode,
     /// The version of the registry's settings that this was copied from.
     pub(super) version: u64,
     pub(super) trust_domain: String,
     /// Oldest first.
     pub(super) authorities: Vec<CachedAuthority>,
     /// Peer addresses of the masters at the time when this one joined.
-    pub(super) peers: Vec<String>,
+    pub(crate) peers: Vec<String>,
     /// The administrator's token, until the bootstrap is committed.
-    pub(super) admin_token: Option<String>,
+    pub(crate) admin_token: Option<String>,
     /// SHA-256 of the file without this key. Releases before 0.4.0 neither write nor check it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) checksum: Option<String>,
@@ -112,7 +112,7 @@ impl CachedState {
                     .ne(settings.authorities.iter().map(|record| (&record.certificate, &record.sealed_key))))
     }
 
-    pub(super) fn ca_certs(&self) -> Vec<String> {
+    pub(crate) fn ca_certs(&self) -> Vec<String> {
         self.authorities.iter().map(|authority| authority.certificate.clone()).collect()
     }
 
@@ -130,11 +130,11 @@ impl CachedState {
 /// The CA that issues certificates, with the key that seals it.
 #[derive(Clone)]
 pub(crate) struct Signer {
-    pub(super) ca: Ca,
+    pub(crate) ca: Ca,
     pub(crate) sealing_key: Arc<SealingKey>,
     /// That key, and those before and after a rotation.
     pub(crate) key_ring: Arc<KeyRing>,
-    pub(super) trust_domain: String,
+    pub(crate) trust_domain: String,
 }
 
 impl Signer {
@@ -154,7 +154,7 @@ impl Signer {
         }
     }
 
-    pub(super) fn issue(
+    pub(crate) fn issue(
         &self,
         kind: HostKind,
         key: &PublicKey,
@@ -178,7 +178,7 @@ impl Signer {
 }
 
 /// Returns a host's ID. Deriving it from the key makes joining idempotent.
-pub(super) fn host_id(key: &PublicKey) -> String {
+pub(crate) fn host_id(key: &PublicKey) -> String {
     hex::encode(&key.pin()[..12])
 }
 
@@ -191,7 +191,7 @@ pub(super) fn read_key_ring(work_dir: &Path) -> Result<KeyRing, SecurityError> {
 }
 
 /// Reads the single key with which security is to be enabled.
-pub(super) fn read_sealing_key(work_dir: &Path) -> Result<SealingKey, SecurityError> {
+pub(crate) fn read_sealing_key(work_dir: &Path) -> Result<SealingKey, SecurityError> {
     SealingKey::read(&sealing_key_path(work_dir)).map_err(SecurityError::SealingKey)
 }
 

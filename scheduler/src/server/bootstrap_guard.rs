@@ -9,7 +9,8 @@ use std::time::Duration;
 use tepui_raft_store::wait_for_cluster_member;
 use tepui_std_ext::fs::AtomicWrite;
 
-use super::{ServerError, listen};
+use super::error::ServerError;
+use super::startup::listen;
 use crate::config::Config;
 
 /// Records a refusal. A service manager keeps restarting the master, also after `tepui raft remove`, when no other
@@ -27,7 +28,7 @@ pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), Se
     }
 
     let path = config.work_dir.join(REFUSAL_FILE);
-    for refusal_file in [path.clone(), config.work_dir.join(super::rejoin::REJOINED_FILE)] {
+    for refusal_file in [path.clone(), config.work_dir.join(crate::layout::REJOINED_FILE)] {
         if refusal_file.exists() {
             return Err(ServerError::ClusterExists { refusal_file });
         }
@@ -77,7 +78,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { bootstrap: true, ..Config::new(1, dir.path()) };
         std::fs::create_dir_all(dir.path().join("raft/successor")).unwrap();
-        std::fs::write(dir.path().join(crate::server::rejoin::REJOINED_FILE), "").unwrap();
+        std::fs::write(dir.path().join(crate::layout::REJOINED_FILE), "").unwrap();
 
         let result = ensure_no_existing_cluster(&config).await;
         assert!(matches!(result, Err(ServerError::ClusterExists { .. })), "{result:?}");

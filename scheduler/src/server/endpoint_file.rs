@@ -2,7 +2,8 @@
 
 use tepui_std_ext::fs::{AtomicWrite, Durability};
 
-use super::{Addresses, ServerError};
+use super::Addresses;
+use super::error::ServerError;
 use crate::config::Config;
 
 /// Creates the working directory and removes the `endpoint.json` of a previous run.

@@ -13,15 +13,14 @@ use tepui_proto::address;
 use tepui_raft_store::{FenceReason, JoinError, OpenError, Peer, RaftStore, RejoinOptions};
 use tepui_std_ext::fs::{AtomicWrite, sync_dir};
 
+use super::error::ServerError;
 use super::members_file::MembersFile;
-use super::{ServerError, peer_address};
+use super::membership::peer_address;
 use crate::config::Config;
-use crate::offline::RAFT_DIR;
+use crate::layout::{RAFT_DIR, REJOINED_FILE};
 use crate::security::{self, Security};
 
 const REQUEST_FILE: &str = "rejoin-request.json";
-/// Lists the contacts of the last rejoin. If it exists, the node ID in the Raft store overrides `--node-id`.
-pub(super) const REJOINED_FILE: &str = "rejoined";
 /// The master then exits with the reason, and its next start tries again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -166,14 +165,6 @@ pub(super) fn configure_join(config: &mut Config) {
     config.vote |= MembersFile::read(&config.work_dir).is_some_and(|members| members.was_voter);
 }
 
-/// Lets a directory that was recovered from a master's start with that master's flags.
-pub(crate) fn inherit_node_id(source_dir: &Path, work_dir: &Path) -> io::Result<()> {
-    if !source_dir.join(REJOINED_FILE).exists() {
-        return Ok(());
-    }
-    AtomicWrite::new(&work_dir.join(REJOINED_FILE)).write(&[])
-}
-
 async fn rejoin(
     config: &Config,
     mut contacts: Vec<String>,
@@ -210,6 +201,6 @@ async fn rejoin(
 fn list_known_masters(config: &Config) -> Vec<Peer> {
     let mut known = MembersFile::read(&config.work_dir).map(|members| members.others).unwrap_or_default();
     let listed = config.masters.iter().filter(|master| master.node_id != config.node_id);
-    known.extend(listed.map(crate::MasterAddress::peer));
+    known.extend(listed.map(crate::config::MasterAddress::peer));
     known
 }

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Counter, Stats};
-use crate::runtime::applied_state::{AppliedState, ChangeFeed};
-use crate::runtime::role::Role;
+use crate::replication::applied_state::{AppliedState, ChangeFeed};
+use crate::replication::role::Role;
 use crate::view;
 use crate::view::agents::{ConnectionState, connection_state};
 

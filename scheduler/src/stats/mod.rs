@@ -33,10 +33,6 @@ pub(crate) use principals::PrincipalStats;
 pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
 
-use crate::backup::ScheduleStatus;
-use crate::clock::ClockSkews;
-use crate::monitor::Monitor;
-
 /// A task's new state, with the source and reason of the transition.
 type Transition = (TaskState, task_status::Source, Option<task_status::Reason>);
 
@@ -46,9 +42,6 @@ pub(crate) struct Stats {
     /// Task transitions by state, source and reason; bounded by the protocol's enums.
     transitions: Mutex<BTreeMap<Transition, u64>>,
     pub(crate) frameworks: FrameworkStats,
-    pub(crate) monitor: Monitor,
-    pub(crate) clocks: ClockSkews,
-    pub(crate) backups: Mutex<ScheduleStatus>,
     pub(crate) principals: PrincipalStats,
     /// Time from an election until the master is serving, in milliseconds.
     fetch: SampleWindow,
@@ -66,9 +59,6 @@ impl Stats {
             transitions: Mutex::default(),
             frameworks: FrameworkStats::new(per_framework),
             principals: PrincipalStats::default(),
-            monitor: Monitor::default(),
-            clocks: ClockSkews::default(),
-            backups: Mutex::default(),
             fetch: SampleWindow::default(),
             store: SampleWindow::default(),
             allocation: SampleWindow::default(),

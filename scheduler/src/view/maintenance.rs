@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use tepui_proto::v1::allocator::InverseOfferStatus;
-use tepui_proto::v1::maintenance::{ClusterStatus, Schedule, cluster_status::DrainingMachine};
+use tepui_proto::v1::maintenance::cluster_status::DrainingMachine;
+use tepui_proto::v1::maintenance::{ClusterStatus, Schedule};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::{MachineKey, machine_key};
 use tepui_scheduler_core::{LocalView, Registry};
 
-use crate::runtime::read_view::ReadView;
+use super::read_view::ReadView;
 
 /// Returns the schedule as submitted, minus the machines that have since been brought up.
 pub(crate) fn schedule(view: &ReadView) -> Schedule {

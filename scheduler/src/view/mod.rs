@@ -1,6 +1,6 @@
 //! The read model: converts the registry, plus the leader-only state on the leader, to operator API messages.
 //!
-//! These are pure functions of a [`ReadView`](crate::runtime::read_view::ReadView)'s fields. They decide which list an
+//! These are pure functions of a [`ReadView`](self::read_view::ReadView)'s fields. They decide which list an
 //! object appears in (a recovered agent, an unreachable task), and never change state.
 
 pub(crate) mod agents;
@@ -11,6 +11,7 @@ pub(crate) mod maintenance;
 pub(crate) mod master;
 pub(crate) mod operations;
 pub(crate) mod read_filter;
+pub(crate) mod read_view;
 pub(crate) mod registers;
 pub(crate) mod registry;
 pub(crate) mod roles;

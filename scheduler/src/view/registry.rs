@@ -5,7 +5,7 @@ use tepui_proto::v1::{MachineId, TimeInfo};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Action;
 
-use crate::runtime::read_view::ReadView;
+use super::read_view::ReadView;
 use crate::view::{maintenance, master, settings, time_info};
 
 /// Renders the parts that the Mesos registry has. Tepui's also holds frameworks, tasks and operations, which other

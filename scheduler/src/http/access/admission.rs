@@ -18,7 +18,7 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::ConnectionInfo;
 
 use super::caller::{Caller, FENCED_REASON};
-use super::credentials::{self, DRIVER_TOKEN_HEADER, Proof, REGISTER_TOKEN_HEADER, Verification};
+use super::credentials::{self, Proof, REGISTER_TOKEN_HEADER, Verification};
 use super::guard::{self, Guard};
 use super::{client_address, origin, session};
 use crate::http::App;
@@ -26,7 +26,8 @@ use crate::http::api::{artifacts, checkpoints};
 use crate::http::middleware::auth::Realm;
 use crate::http::middleware::redirect::{self, NotServing};
 use crate::http::route::Route;
-use crate::security::api::AuditDetail;
+use crate::security::DRIVER_TOKEN_HEADER;
+use crate::security_admin::change::AuditDetail;
 use crate::view::viewer::Identity;
 
 /// What a standby knows about its replica.

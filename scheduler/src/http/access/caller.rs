@@ -10,7 +10,6 @@ use tepui_scheduler_core::authorization::{Action, Object, Verdict};
 use tepui_scheduler_core::registry::SecurityMode;
 use tepui_scheduler_core::{OperatorCall, Registry, Reply};
 
-use super::audit::{AuditRecord, sanitize};
 use super::credentials::Proof;
 use super::guard::{self, Guard};
 use super::signed::{self, Audience, Claims};
@@ -18,6 +17,7 @@ use crate::http::App;
 use crate::http::middleware::auth::{Principal, Realm};
 use crate::http::response::respond;
 use crate::runtime::handle::EventLoopHandle;
+use crate::security::audit::{AuditRecord, sanitize};
 use crate::view::viewer::{Identity, Viewer};
 
 pub(super) const FENCED_REASON: &str = "the token is not that of a driver's current generation; a driver that has been replaced or has ended must exit";

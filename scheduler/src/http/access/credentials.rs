@@ -14,7 +14,6 @@ use crate::http::App;
 use crate::security::Security;
 use crate::view::viewer::Identity;
 
-pub(crate) const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 pub(super) const REGISTER_TOKEN_HEADER: &str = "tepui-register-token";
 const TOKEN_PREFIX: &str = "tepui1.";
 

@@ -19,18 +19,18 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::ConnectionInfo;
 
 use super::admission::ensure_authoritative;
-use super::audit::sanitize;
 use super::caller::Caller;
 use super::credentials::{self, Verification};
 use super::session;
 use super::signed::{self, Audience, Claims};
 use crate::http::App;
-use crate::http::api::agent_link::check_secret;
 use crate::http::legacy::codec;
 use crate::http::middleware::auth::Realm;
 use crate::http::middleware::unknown;
 use crate::http::response::error;
-use crate::security::{agent_host, speaks_for};
+use crate::secret::check_secret;
+use crate::security::audit::sanitize;
+use crate::security_admin::hosts::{agent_host, speaks_for};
 use crate::view::viewer::{Identity, framework_object};
 
 const MAX_BODY_BYTES: usize = 16 << 10;

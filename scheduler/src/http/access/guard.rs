@@ -12,10 +12,10 @@ use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::{FleetCall, OperatorCall, Registry};
 
 use super::endpoints::AuthEndpoint;
+use super::management::Endpoint as SecurityEndpoint;
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::legacy::codec::to_json;
 use crate::http::route::{Diagnostic, FileEndpoint, LegacyRead, ResourceEndpoint, Route, SettingEndpoint};
-use crate::security::api::Endpoint as SecurityEndpoint;
 use crate::view::viewer::{Identity, framework_object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

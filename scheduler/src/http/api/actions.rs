@@ -31,8 +31,8 @@ use crate::http::middleware::unknown::refuse_value;
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
 use crate::monitor::{ObjectFilter, Report};
-use crate::runtime::role::Role;
-use crate::security::api::AuditDetail;
+use crate::replication::role::Role;
+use crate::security_admin::change::AuditDetail;
 use crate::view::tasks;
 
 const MAX_BODY_BYTES: usize = 16 << 10;
@@ -212,7 +212,7 @@ impl ActionExecutor<'_> {
         let parent = if kind == "job" { Some(require(parent, "parent")?.as_str()) } else { None };
         let object = ObjectFilter { kind: Some(kind), id: Some(id), parent };
 
-        let dismissal = Report::new(self.app, &self.caller.viewer).find_failures(object);
+        let dismissal = Report::new(&self.app.monitor, &self.caller.viewer).find_failures(object);
         dismissal.map(OperatorCall::DismissFailures).ok_or_else(|| {
             HttpError::not_found(format!("{kind} {id:?} has no failure to dismiss; see `tepui status`"))
         })

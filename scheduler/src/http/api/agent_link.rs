@@ -5,6 +5,7 @@
 
 pub(crate) mod check;
 pub(crate) mod wal_directory;
+pub(crate) mod zone;
 
 use std::time::Duration;
 
@@ -14,10 +15,9 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
 use tepui_http::join::POLICY_HEADER;
 use tepui_http::{HttpError, budget, decode};
-use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link::Call;
 use tepui_proto::tepui::agent_link::call::Type;
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_scheduler_core::authorization::{Action, Authorizer, Object};
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{HostRecord, SecurityMode};
@@ -27,13 +27,11 @@ use tepui_tls::ConnectionInfo;
 
 use crate::http::App;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error;
-use crate::http::response::respond;
-use crate::secret::Secret;
-use crate::security::{agent_host, hosts};
+use crate::http::response::{error, respond};
+use crate::secret::check_secret;
+use crate::security_admin::hosts::{self, agent_host};
 
 const STREAM_ID_HEADER: &str = "tepui-agent-stream-id";
-const SECRET_HEADER: &str = "tepui-cluster-secret";
 /// Maximum time that a stream's response headers are held back for the first event. All agents reconnect at once after
 /// a leader change, and this makes it one write per agent instead of two.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,7 +104,7 @@ async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
             let skew = read_skew(&call, &admitted.parts.headers);
             let reply = app.handle.agent_call(call, stream_id).await;
             if let (Ok(Reply::Accepted), Some((agent, skew_ms))) = (&reply, skew) {
-                app.stats.clocks.record_agent(agent, skew_ms);
+                app.monitor.clocks.record_agent(agent, skew_ms);
             }
             if let Ok(reply) = &reply {
                 for kind in kinds {
@@ -152,15 +150,4 @@ fn authorize_registration(app: &App) -> Result<(), HttpError> {
     let reason = authorizer.describe_denial(Action::RegisterAgents, &Object::ANY, decision);
     tracing::warn!(reason, "agent registration rejected");
     Err(HttpError::new(StatusCode::FORBIDDEN, reason))
-}
-
-/// Rejects a request that does not present the cluster secret.
-pub(crate) fn check_secret(secret: Option<&Secret>, headers: &HeaderMap) -> Result<(), HttpError> {
-    let Some(secret) = secret else { return Ok(()) };
-    let presented = headers.get(SECRET_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
-    if secret.matches(presented) {
-        Ok(())
-    } else {
-        Err(HttpError::new(StatusCode::FORBIDDEN, "the cluster secret is missing or wrong"))
-    }
 }

@@ -15,12 +15,11 @@ use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::api::help;
 use crate::http::legacy::codec::{self, to_json};
-use crate::http::response::error;
-use crate::http::response::{render, respond};
+use crate::http::response::{error, render, respond};
 use crate::http::route::Diagnostic;
 use crate::runtime::background::verbosity::FixedVerbosity;
-use crate::runtime::read_view::ReadView;
 use crate::view;
+use crate::view::read_view::ReadView;
 
 /// Handles one request to a diagnostic endpoint.
 pub(crate) async fn handle(

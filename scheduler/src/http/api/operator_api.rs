@@ -12,13 +12,12 @@ use axum::response::Response;
 use hyper::StatusCode;
 use tepui_http::response::empty;
 use tepui_http::{HttpError, decode};
-use tepui_proto::MediaType;
 use tepui_proto::tepui::operator;
 use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::master::response::{self, Type as ResponseType};
 use tepui_proto::v1::master::{Call, Response as Message};
 use tepui_proto::v1::{Flag, Metric};
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_scheduler_core::authorization::Action;
 
 use crate::http::App;
@@ -27,12 +26,12 @@ use crate::http::api::{files, operator_changes};
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::large_reads::LargeRead;
 use crate::http::response::read_options::ReadOptions;
-use crate::http::response::render::ResponseFormat;
-use crate::http::response::{error, render, respond};
+use crate::http::response::render::{self, ResponseFormat};
+use crate::http::response::{error, respond};
 use crate::runtime::background::verbosity::FixedVerbosity;
-use crate::runtime::read_view::ReadView;
 use crate::view;
 use crate::view::read_filter::ReadFilter;
+use crate::view::read_view::ReadView;
 use crate::view::viewer::Viewer;
 
 /// Handles one operator call.

@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
+use axum::response::Response;
 use hyper::{HeaderMap, StatusCode, Uri};
 use tepui_http::HttpError;
+use tepui_proto::MediaType;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, Response as Message};
@@ -16,11 +18,8 @@ use tepui_raft_store::{HandOverError, Leadership, MembershipError, Peer, RaftSto
 use crate::copy_check::{Obstacle, VoterChange, wait_for_copies};
 use crate::http::App;
 use crate::http::middleware::redirect::{self, NotServing};
-use crate::http::response::error;
-use crate::http::response::respond;
-use crate::runtime::role::Role;
-use axum::response::Response;
-use tepui_proto::MediaType;
+use crate::http::response::{error, respond};
+use crate::replication::role::Role;
 
 /// How long one call waits for a change. A client that wants to wait longer repeats the call.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

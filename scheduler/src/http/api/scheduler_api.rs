@@ -7,21 +7,19 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{HeaderName, HeaderValue};
 use tepui_http::{HttpError, decode};
-use tepui_proto::MediaType;
 use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_scheduler_core::validation;
 
 use self::launches::LaunchAdmission;
 use crate::http::App;
-use crate::http::access::{Caller, DRIVER_TOKEN_HEADER, guard};
+use crate::http::access::{Caller, guard};
 use crate::http::middleware::auth::Principal;
-use crate::http::middleware::rate_limit;
-use crate::http::middleware::{admission, redirect};
-use crate::http::response::error;
-use crate::http::response::respond;
+use crate::http::middleware::{admission, rate_limit, redirect};
+use crate::http::response::{error, respond};
 use crate::runtime::wording::{Wording, accepts_coalescing};
+use crate::security::DRIVER_TOKEN_HEADER;
 
 pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
 

@@ -24,8 +24,9 @@ use crate::http::access::Caller;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::monitor::Report;
-use crate::security::api::AuditDetail;
-use crate::security::{agent_host, speaks_for};
+use crate::security::key_ring::secret_context;
+use crate::security_admin::change::AuditDetail;
+use crate::security_admin::hosts::{agent_host, speaks_for};
 
 const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
 /// Below the agents' timeout, after which they ask another master.
@@ -62,8 +63,8 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let detail = format!("{verb} secret '{}' of role '{}'", change.name, change.role);
     let mut message = detail.clone();
     if change.delete
-        && let Some(users) =
-            Report::new(app, &caller.viewer).describe_secret_users(&secret_key(&change.role, &change.name))
+        && let Some(users) = Report::new(&app.monitor, &caller.viewer)
+            .describe_secret_users(&secret_key(&change.role, &change.name))
     {
         message +=
             &format!("\nwarning: no task of {users} can start until `tepui secret set` restores this secret");
@@ -104,7 +105,7 @@ fn prepare_change(app: &App, caller: &Caller, change: &SecretChange) -> Result<S
             let value =
                 STANDARD.decode(value).ok().filter(|value| (1..=MAX_VALUE_BYTES).contains(&value.len()));
             let reason = format!("expecting 'value' to be the base64 of 1 to {MAX_VALUE_BYTES} bytes");
-            sealing_key(app)?.seal(&context(role, name), &value.ok_or(HttpError::bad_request(reason))?)
+            sealing_key(app)?.seal(&secret_context(role, name), &value.ok_or(HttpError::bad_request(reason))?)
         }
         (None, true) => find(registry, role, name).map(|_| Vec::new())?,
         _ => return Err(HttpError::bad_request("expecting either 'value' or 'delete'")),
@@ -151,8 +152,9 @@ pub(crate) async fn release(app: &App, request: Request) -> Result<Response, Htt
         let role = role
             .ok_or_else(|| forbidden(format!("no live task of this container references secret '{name}'")))?;
 
-        let value =
-            key.open(&context(role, &name), &find(registry, role, &name)?.sealed_value).map_err(|_| {
+        let value = key
+            .open(&secret_context(role, &name), &find(registry, role, &name)?.sealed_value)
+            .map_err(|_| {
                 HttpError::new(
                     StatusCode::CONFLICT,
                     format!("secret '{name}' has another sealing key; set it again"),
@@ -167,11 +169,6 @@ fn find<'a>(registry: &'a Registry, role: &str, name: &str) -> Result<&'a Arc<Se
     let missing =
         || HttpError::not_found(format!("role '{role}' has no secret '{name}'; see `tepui secret list`"));
     registry.security.secret(role, name).ok_or_else(missing)
-}
-
-/// Returns the associated data of a sealed value. Stored secrets depend on this text.
-pub(crate) fn context(role: &str, name: &str) -> String {
-    format!("secret {role} {name}")
 }
 
 fn sealing_key(app: &App) -> Result<Arc<SealingKey>, HttpError> {

@@ -10,19 +10,17 @@ mod role_policies;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use tepui_http::{HttpError, decode};
-use tepui_proto::MediaType;
 use tepui_proto::child_driver::ChildName;
-use tepui_proto::job_driver;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::{RenewLease, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, DriverSpec, Response as Message};
-use tepui_proto::wire;
+use tepui_proto::{MediaType, job_driver, wire};
 use tepui_scheduler_core::OperatorCall;
 use tepui_scheduler_core::master::drivers;
 
 use self::register_reads::RegisterRead;
 use crate::http::App;
-use crate::http::access::{Caller, DRIVER_TOKEN_HEADER, guard};
+use crate::http::access::{Caller, guard};
 use crate::http::api::{operator_api, raft_calls};
 use crate::http::middleware::admission::{self, AdmittedRequest};
 use crate::http::middleware::forward::CallKind;
@@ -30,6 +28,7 @@ use crate::http::middleware::redirect;
 use crate::http::middleware::unknown::{self, Warnings};
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
+use crate::security::DRIVER_TOKEN_HEADER;
 
 /// Handles one call.
 pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {

@@ -18,18 +18,17 @@ use tepui_scheduler_core::registry::TaskRow;
 use super::{metrics_snapshot, records, roles, state, summary};
 use crate::http::App;
 use crate::http::access::Caller;
-use crate::http::legacy::codec;
-use crate::http::legacy::codec::to_json;
+use crate::http::legacy::codec::{self, to_json};
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::chunked_body::BodySink;
 use crate::http::response::lazy_seq::LazySeq;
 use crate::http::response::read_options::ReadOptions;
-use crate::http::response::render::ResponseFormat;
-use crate::http::response::{error, render, respond};
+use crate::http::response::render::{self, ResponseFormat};
+use crate::http::response::{error, respond};
 use crate::http::route::LegacyRead;
-use crate::runtime::read_view::ReadView;
 use crate::view::master::{MESOS_VERSION, PRODUCT_VERSION};
 use crate::view::read_filter::ReadFilter;
+use crate::view::read_view::ReadView;
 
 /// Default page size of `/tasks`.
 const DEFAULT_PAGE_SIZE: usize = 100;

@@ -13,12 +13,12 @@ use tepui_scheduler_core::{OperationMetrics, Registry};
 use tepui_std_ext::clock::unix_time_ms;
 
 use crate::http::App;
-use crate::runtime::read_view::ReadView;
 use crate::stats;
 use crate::view::amounts::{Scalars, scalars};
 use crate::view::counts::{self, ClusterCounts};
-use crate::view::roles::RoleUsage;
-use crate::view::{roles, settings, tasks};
+use crate::view::read_view::ReadView;
+use crate::view::roles::{self, RoleUsage};
+use crate::view::{settings, tasks};
 
 /// Zeros triple the metrics of a framework, so they are omitted if there are more frameworks than this.
 const MAX_FRAMEWORKS_WITH_ZEROS: usize = 100;

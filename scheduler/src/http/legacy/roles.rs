@@ -6,8 +6,8 @@ use serde::Serialize;
 use tepui_scheduler_core::authorization::Action;
 
 use super::records::ResourceSummary;
-use crate::runtime::read_view::ReadView;
 use crate::view;
+use crate::view::read_view::ReadView;
 
 #[derive(Serialize)]
 pub(super) struct Roles {

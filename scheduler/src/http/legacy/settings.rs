@@ -7,7 +7,8 @@ use axum::response::Response;
 use hyper::Method;
 use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
-use tepui_proto::v1::{WeightInfo, quota::QuotaRequest};
+use tepui_proto::v1::WeightInfo;
+use tepui_proto::v1::quota::QuotaRequest;
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::App;
@@ -17,7 +18,7 @@ use crate::http::middleware::{admission, redirect};
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::{render, respond};
 use crate::http::route::SettingEndpoint;
-use crate::runtime::read_view::ReadView;
+use crate::view::read_view::ReadView;
 use crate::view::settings;
 
 /// Handles one request.

@@ -17,11 +17,11 @@ use super::full_resources::FullResources;
 use super::records::{ResourceSummary, or_empty};
 use crate::http::App;
 use crate::http::response::lazy_seq::LazySeq;
-use crate::runtime::read_view::ReadView;
 use crate::view::agents::{ConnectionState, allocated, capabilities, connection_state, held, offered, pid};
 use crate::view::frameworks::{self, AllocationIndex, reserved_role};
 use crate::view::master::{self, MESOS_VERSION, PRODUCT_VERSION, master_info};
 use crate::view::read_filter::ReadFilter;
+use crate::view::read_view::ReadView;
 
 /// The response of `/state`.
 #[derive(Serialize)]

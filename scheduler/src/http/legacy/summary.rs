@@ -10,8 +10,8 @@ use tepui_scheduler_core::registry::TaskRow;
 use super::framework::{Framework, FrameworkHead};
 use super::state;
 use crate::http::App;
-use crate::runtime::read_view::ReadView;
 use crate::view::read_filter::ReadFilter;
+use crate::view::read_view::ReadView;
 use crate::view::tasks;
 
 /// The task states that are counted.

@@ -6,7 +6,7 @@ use tepui_scheduler_core::master::{DemandState, QueueView};
 use tepui_scheduler_core::registry::UsageRecord;
 
 use crate::monitor::{DEMAND_STATES, get_state_name};
-use crate::runtime::read_view::ReadView;
+use crate::view::read_view::ReadView;
 
 const BYTES_PER_MIB: f64 = 1024.0 * 1024.0;
 

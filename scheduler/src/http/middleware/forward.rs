@@ -33,7 +33,7 @@ use crate::http::access::endpoints::AuthEndpoint;
 use crate::http::access::{Caller, client_address};
 use crate::http::api::agent_link::check::CheckRelay;
 use crate::http::route::Route;
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 /// Request header that tells a standby what to do with a call for the leader: `redirect` or `forward`.
 pub(super) const STANDBY_HEADER: &str = "tepui-standby";

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod auth;
+pub(crate) mod clock;
 pub(crate) mod forward;
 pub(crate) mod gzip;
 pub(crate) mod rate_limit;

@@ -8,7 +8,7 @@ use hyper::header::{HeaderValue, LOCATION};
 use hyper::{StatusCode, Uri};
 use tepui_http::HttpError;
 
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 /// Reason why this master does not serve a request.
 #[derive(Clone, Debug)]

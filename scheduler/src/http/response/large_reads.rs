@@ -10,22 +10,22 @@ use std::sync::Arc;
 
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
-use tepui_proto::json::{self, packed::Packed};
+use tepui_proto::json::packed::Packed;
 use tepui_proto::v1::master::Response as Message;
 use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::master::response::{
     GetAgents, GetExecutors, GetFrameworks, GetState, GetTasks, Type as ResponseType,
 };
-use tepui_proto::{MediaType, v1, wire};
+use tepui_proto::{MediaType, json, v1, wire};
 use tepui_scheduler_core::registry::TaskRow;
 
 use crate::http::response::chunked_body::BodySink;
 use crate::http::response::json_cache;
 use crate::http::response::lazy_seq::LazySeq;
-use crate::runtime::read_view::ReadView;
 use crate::view::read_filter::ReadFilter;
-use crate::view::tasks::EncodedTask;
-use crate::view::{agents, frameworks, tasks};
+use crate::view::read_view::ReadView;
+use crate::view::tasks::{self, EncodedTask};
+use crate::view::{agents, frameworks};
 
 /// Number of objects per partial protobuf message.
 const OBJECTS_PER_MESSAGE: usize = 64;

@@ -19,7 +19,7 @@ use crate::http::App;
 use crate::http::response::chunked_body::BodySink;
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
-use crate::runtime::read_view::ReadView;
+use crate::view::read_view::ReadView;
 
 /// States with up to this many agents, tasks and roles are rendered inline, which is faster than switching threads.
 const MAX_INLINE_OBJECTS: usize = 1000;

@@ -12,8 +12,8 @@ use tepui_scheduler_core::Reply;
 use crate::http::response::error;
 use crate::http::response::record_body::RecordBody;
 use crate::runtime::handle::Unavailable;
-use crate::runtime::read_view::ReadView;
 use crate::runtime::streams::StreamReceiver;
+use crate::view::read_view::ReadView;
 
 pub(crate) const WARNING_HEADER: &str = "tepui-warning";
 

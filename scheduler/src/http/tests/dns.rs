@@ -17,7 +17,7 @@ use tepui_scheduler_core::registry::{AgentRecord, RegisterKey, RegisterRecord, S
 
 use super::fixture::{Fixture, serving, text};
 use super::secure_fixture::{self, bearer};
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 /// The drivers `ana-job` and `bob-job` have roles of their own. Task N of each is on agent `aN`, at `10.0.0.N`.
 fn create_registry() -> Registry {

@@ -24,21 +24,23 @@ use tower::ServiceExt;
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::checkpoints::CheckpointStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
-use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{App, router};
-use crate::runtime::applied_state::{AppliedState, ChangeFeed, PublishedRegistry};
+use crate::monitor::Monitor;
+use crate::node::Node;
+use crate::replication::applied_state::{AppliedState, ChangeFeed, PublishedRegistry};
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
 use crate::runtime::background::announcer::EncodedLeaderUpdate;
 use crate::runtime::background::verbosity::Verbosity;
 use crate::runtime::events::{self, EventHub};
 use crate::runtime::handle::{EventLoopHandle, Message};
 use crate::runtime::operator_events::{self, OperatorEvents};
-use crate::runtime::replica::Replica;
-use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::secret::Secret;
 use crate::security::Security;
+use crate::security::audit::AuditLog;
 use crate::stats::{Metrics, Stats};
 
 /// Body size limit in these tests.
@@ -195,8 +197,7 @@ impl Fixture {
         let security = Security::off();
         security.set_credentials(authentication.credentials.clone());
         let dns = Arc::new(crate::dns::ZoneFeed::default());
-        let app = App {
-            audit: AuditLog::open(&config, security.clone()).unwrap(),
+        let node = Arc::new(Node {
             security,
             checkpoints: CheckpointStore::open(
                 &config,
@@ -218,9 +219,15 @@ impl Fixture {
             role: role_receiver,
             applied_state: applied_state.clone(),
             replica,
+            dns: dns.clone(),
+            secret: secret.map(Secret::new),
+            relay: Default::default(),
+            stop: stop.clone(),
+        });
+        let app = App {
+            audit: AuditLog::open(&config, node.security.clone()).unwrap(),
             operator_events: operator_handle,
             events: hub.clone(),
-            dns: dns.clone(),
             masters: masters_receiver,
             leader_subscribers: Arc::new(Semaphore::new(2)),
             role_changes: tokio::sync::Mutex::default(),
@@ -228,18 +235,17 @@ impl Fixture {
             stats: stats.clone(),
             consistency_checks: Arc::default(),
             verbosity: verbosity(),
-            secret: secret.map(Secret::new),
             authentication,
             rate_limiter: CallLimiter::new(limits),
             limits: Limits { body_bytes: BODY_LIMIT, ..Limits::default() },
             backup_permits: backup_permits.clone(),
-            relay: Default::default(),
             forwarder: Default::default(),
             gateway: None,
             proxy_permits: Arc::new(Semaphore::new(1)),
             chunked_bodies: ChunkedBodies::new(1, 2, stop.clone()),
             render_permits: Arc::new(Semaphore::new(1)),
-            stop: stop.clone(),
+            monitor: Monitor::new(node.clone()),
+            node,
         };
         let router = router::router(Arc::new(app));
         Fixture {

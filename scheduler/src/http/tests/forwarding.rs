@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::fixture::{Fixture, json, serving, text};
 use super::secure_fixture::{TEPUI_API, bearer, driver_token, start};
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 const CURL: (&str, &str) = ("user-agent", "curl/8");
 const JSON: (&str, &str) = ("content-type", "application/json");

@@ -14,7 +14,7 @@ use tepui_scheduler_core::{Change, Registry};
 use tokio_util::task::TaskTracker;
 
 use super::fixture::{Fixture, json, serving, text};
-use crate::runtime::applied_state::PublishedRegistry;
+use crate::replication::applied_state::PublishedRegistry;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -141,7 +141,7 @@ async fn registers_are_read_from_the_leader_and_drivers_from_any_master() {
     let state = json(leader.post_json("/tepui/v1/operator", &absent).await).await;
     assert_eq!(state["state_get"]["version"], 0);
 
-    leader.role.send_replace(crate::runtime::role::Role::Serving {
+    leader.role.send_replace(crate::replication::role::Role::Serving {
         lead: tepui_raft_store::Lead { term: 1, node_id: 1, serial: 0 },
     });
     let unconfirmed = leader.post_json("/tepui/v1/operator", get).await;

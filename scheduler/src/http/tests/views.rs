@@ -6,7 +6,7 @@ use tepui_scheduler_core::registry::SecurityMode;
 
 use super::fixture::{Fixture, json, text};
 use super::secure_fixture::{PASSWORD, REACHED_CORE, bearer, registry, start};
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 const ACTIONS: &str = "/tepui/v1/actions";
 

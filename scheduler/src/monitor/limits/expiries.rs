@@ -12,11 +12,10 @@ use tepui_scheduler_core::registry::{SecurityState, TokenKind, TokenRecord};
 use tepui_std_ext::sync::lock;
 use tepui_tls::CertificateInfo;
 
-use crate::http::App;
+use crate::monitor::Monitor;
 use crate::monitor::object::{Right, Subject, shorten};
+use crate::replication::peer_reports::CERTIFICATE_QUERY;
 
-/// The peer query for the [`Validity`] of a master's `--tls-cert`. Older masters send an empty response.
-pub(crate) const CERTIFICATE_QUERY: &[u8] = b"certificate";
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The register in which a stream reports the [`Validity`] of its certificates, by section of its file.
@@ -178,28 +177,37 @@ fn describe_token(token: &TokenRecord) -> Expiry {
 }
 
 /// Publishes the validity of this master's certificate. The leader also collects those of the others.
-pub(in crate::monitor) async fn poll_certificates(app: &App) {
+pub(in crate::monitor) async fn poll_certificates(monitor: &Monitor) {
     loop {
-        let own = app.security.operator_certificate().as_deref().map(Validity::from);
-        app.applied_state.certificate_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
-        let mut validities = BTreeMap::from_iter(own.map(|validity| (app.info.node_id, validity)));
+        let own = monitor.node.security.operator_certificate().as_deref().map(Validity::from);
+        monitor
+            .node
+            .applied_state
+            .reports
+            .certificate
+            .store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+        let mut validities = BTreeMap::from_iter(own.map(|validity| (monitor.node.info.node_id, validity)));
 
-        let is_leader = app.role.borrow().is_leader();
-        for (node_id, (peer, _)) in app.replica.status().members {
-            if !is_leader || node_id == app.info.node_id {
+        let is_leader = monitor.node.role.borrow().is_leader();
+        for (node_id, (peer, _)) in monitor.node.replica.status().members {
+            if !is_leader || node_id == monitor.node.info.node_id {
                 continue;
             }
 
-            let query =
-                app.replica.query_peer(node_id, peer, Bytes::from_static(CERTIFICATE_QUERY), QUERY_TIMEOUT);
+            let query = monitor.node.replica.query_peer(
+                node_id,
+                peer,
+                Bytes::from_static(CERTIFICATE_QUERY),
+                QUERY_TIMEOUT,
+            );
             let validity = match query.await {
                 Some(response) => serde_json::from_slice(&response).ok(),
-                None => lock(&app.stats.monitor.certificates).get(&node_id).copied(),
+                None => lock(&monitor.certificates).get(&node_id).copied(),
             };
             validities.extend(validity.map(|validity| (node_id, validity)));
         }
 
-        *lock(&app.stats.monitor.certificates) = validities;
+        *lock(&monitor.certificates) = validities;
         tokio::time::sleep(QUERY_INTERVAL).await;
     }
 }

@@ -15,6 +15,5 @@ mod tests;
 mod usage;
 mod watcher;
 
-pub(crate) use expiries::CERTIFICATE_QUERY;
 pub(super) use expiries::{CertificateValidities, poll_certificates};
 pub(super) use watcher::{LimitReport, LimitWatcher};

@@ -13,11 +13,10 @@ use tepui_scheduler_core::registry::{
 };
 
 use super::bounds::{self, Bound};
-use crate::http::App;
 use crate::monitor::detect::Inputs;
 use crate::monitor::object::{Right, Subject};
-use crate::monitor::streams;
-use crate::security::users::list_forgettable;
+use crate::monitor::{Monitor, streams};
+use crate::security_admin::users::list_forgettable;
 
 /// The register of a stream's `table` sink.
 const TABLE_KEY: &str = "output";
@@ -67,8 +66,8 @@ pub(super) fn measure_registry(inputs: Inputs<'_>) -> Vec<Usage> {
     usages
 }
 
-pub(super) fn measure_users(app: &App, registry: &Registry) -> Usage {
-    let passwords = app.security.credentials();
+pub(super) fn measure_users(monitor: &Monitor, registry: &Registry) -> Usage {
+    let passwords = monitor.node.security.credentials();
     let forgettable = list_forgettable(registry, |name| passwords.contains(name));
     let used = registry.security.users.len() - forgettable.len();
     Usage::new(bounds::USERS, &Subject::cluster(), used as u64, MAX_USERS as u64)
@@ -128,11 +127,11 @@ fn measure_driver(Inputs { registry, jobs, .. }: Inputs<'_>, driver: &DriverReco
 }
 
 /// Measures this master's checkpoint store.
-pub(super) fn measure_checkpoints(app: &App, registry: &Registry) -> Vec<Usage> {
-    let limits = app.checkpoints.local.limits();
+pub(super) fn measure_checkpoints(monitor: &Monitor, registry: &Registry) -> Vec<Usage> {
+    let limits = monitor.node.checkpoints.local.limits();
     let mut usages = Vec::new();
     let mut roles = BTreeMap::<&str, u64>::new();
-    for (name, (files, bytes)) in app.checkpoints.local.measure_drivers() {
+    for (name, (files, bytes)) in monitor.node.checkpoints.local.measure_drivers() {
         let Some(driver) = registry.driver(&name) else { continue };
         *roles.entry(driver.top_level_role()).or_default() += bytes;
 
@@ -151,16 +150,16 @@ pub(super) fn measure_checkpoints(app: &App, registry: &Registry) -> Vec<Usage> 
 }
 
 /// Measures this master's artifact store.
-pub(super) fn measure_artifacts(app: &App, registry: &Registry) -> Vec<Usage> {
-    let limits = app.artifacts.limits();
-    let (count, bytes) = app.artifacts.disk.measure();
+pub(super) fn measure_artifacts(monitor: &Monitor, registry: &Registry) -> Vec<Usage> {
+    let limits = monitor.node.artifacts.limits();
+    let (count, bytes) = monitor.node.artifacts.disk.measure();
     let mut usages = vec![
         Usage::new(bounds::ARTIFACTS, &Subject::cluster(), count as u64, limits.count as u64),
         Usage::new(bounds::ARTIFACT_BYTES, &Subject::cluster(), bytes, limits.total_bytes),
     ];
 
-    for (role, (count, bytes)) in app.artifacts.measure_roles() {
-        let limits = app.artifacts.find_role_bounds(registry, &role);
+    for (role, (count, bytes)) in monitor.node.artifacts.measure_roles() {
+        let limits = monitor.node.artifacts.find_role_bounds(registry, &role);
         usages.extend(of_role(bounds::ROLE_ARTIFACTS, &role, count, limits.count));
         usages.extend(of_role(bounds::ROLE_ARTIFACT_BYTES, &role, bytes, limits.bytes));
     }

@@ -11,7 +11,7 @@ use tepui_std_ext::sync::lock;
 
 use super::expiries::{Expiry, list_expiries, list_stream_certificates};
 use super::usage::{self, Usage};
-use crate::http::App;
+use crate::monitor::Monitor;
 use crate::monitor::detect::Inputs;
 use crate::monitor::object::{Subject, quote};
 use crate::monitor::problem::{self, Cause, Problem};
@@ -67,13 +67,16 @@ pub(in crate::monitor) struct LimitWatcher {
 }
 
 impl LimitWatcher {
-    pub(in crate::monitor) fn find_problems(&mut self, app: &App, inputs: Inputs<'_>) -> Vec<Problem> {
+    pub(in crate::monitor) fn find_problems(
+        &mut self,
+        monitor: &Monitor,
+        inputs: Inputs<'_>,
+    ) -> Vec<Problem> {
         if self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
-            let monitor = &app.stats.monitor;
             let mut usages = usage::measure_registry(inputs);
-            usages.push(usage::measure_users(app, inputs.registry));
-            usages.extend(usage::measure_checkpoints(app, inputs.registry));
-            usages.extend(usage::measure_artifacts(app, inputs.registry));
+            usages.push(usage::measure_users(monitor, inputs.registry));
+            usages.extend(usage::measure_checkpoints(monitor, inputs.registry));
+            usages.extend(usage::measure_artifacts(monitor, inputs.registry));
             let mut expiries = list_expiries(&inputs.registry.security, &lock(&monitor.certificates));
             expiries.extend(list_stream_certificates(inputs.registry));
 

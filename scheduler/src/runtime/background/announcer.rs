@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
-use tepui_proto::MediaType;
 use tepui_proto::tepui::masters::News;
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_raft_store::Members;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::role::Role;
 use crate::runtime::handle::{EventLoopHandle, MAX_BATCH_CALLS};
-use crate::runtime::role::Role;
 
 /// Base delay before second-hand information is published.
 const RELAY_DELAY: Duration = Duration::from_millis(250);

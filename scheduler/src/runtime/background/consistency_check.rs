@@ -26,10 +26,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
 use crate::runtime::handle::EventLoopHandle;
-use crate::runtime::replica::Replica;
-use crate::runtime::role::Role;
 
 /// Capacity of the hashing thread's queue; further jobs are dropped.
 const QUEUE_CAPACITY: usize = 8;

@@ -10,9 +10,9 @@ use tepui_raft_store::Status;
 use tepui_scheduler_core::registry::FEATURE_LEVEL;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
 use crate::runtime::handle::EventLoopHandle;
-use crate::runtime::replica::Replica;
 
 /// Poll interval during an upgrade, when raising the level is not urgent.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,19 +6,25 @@ use std::time::Duration;
 use tepui_proto::observation::{Cause, Observation, Subject};
 use tepui_raft_store::{Fault, MemberHealth};
 use tepui_scheduler_core::judge::Observer;
+use tokio::sync::watch;
 
-use crate::http::App;
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
+use crate::runtime::handle::EventLoopHandle;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REPORTED_WAIT: Duration = Duration::from_secs(1);
 
 /// Runs until the event loop has stopped.
-pub(crate) async fn feed_judge(app: Arc<App>) {
-    let mut role = app.role.clone();
+pub(crate) async fn feed_judge(
+    replica: Arc<dyn Replica>,
+    handle: EventLoopHandle,
+    mut role: watch::Receiver<Role>,
+) {
     while role.wait_for(|role| role.is_leader()).await.is_ok() {
-        for (node_id, member) in app.replica.health().members {
+        for (node_id, member) in replica.health().members {
             if let Some(observation) = observe(&member)
-                && app.handle.observe(Observer::Master(node_id), observation).await.is_err()
+                && handle.observe(Observer::Master(node_id), observation).await.is_err()
             {
                 return;
             }

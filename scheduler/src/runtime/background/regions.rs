@@ -12,8 +12,8 @@ use tepui_raft_store::Status;
 use tepui_scheduler_core::Registry;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::applied_state::AppliedState;
-use crate::runtime::replica::Replica;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
 
 /// Poll interval for the leader's region.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,11 +16,11 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::{objects, render};
-use crate::runtime::applied_state::{AppliedState, ChangeFeed};
-use crate::runtime::read_view::ReadView;
-use crate::runtime::replica::Replica;
-use crate::runtime::role::Role;
+use crate::replication::applied_state::{AppliedState, ChangeFeed};
+use crate::replication::replica::Replica;
+use crate::replication::role::Role;
 use crate::view;
+use crate::view::read_view::ReadView;
 use crate::view::viewer::Viewer;
 
 /// A subscriber is disconnected when this much is queued for it.

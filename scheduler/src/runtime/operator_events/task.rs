@@ -17,9 +17,9 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::diff;
-use crate::runtime::applied_state::{AppliedState, ChangeFeed};
+use crate::replication::applied_state::{AppliedState, ChangeFeed};
+use crate::replication::role::Role;
 use crate::runtime::handle::Unavailable;
-use crate::runtime::role::Role;
 use crate::runtime::streams::{ConnectionId, StreamReceiver, StreamTable};
 use crate::view;
 use crate::view::viewer::Viewer;

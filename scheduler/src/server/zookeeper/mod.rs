@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::session::{LeaderNode, Session};
-use crate::runtime::applied_state::AppliedState;
+use crate::replication::applied_state::AppliedState;
 use crate::view::master::master_info;
 
 const MAX_CONNECTIONS: usize = 1024;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use tepui_proto::basic::Credentials;
-use tepui_scheduler::security::Reloader;
+use tepui_scheduler::Reloader;
 use tepui_scheduler::{Authentication, Config, RateLimits, parse_rate_limits};
 
 use crate::signals::reload::Reload;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tepui_scheduler::Config;
-use tepui_scheduler::security::{Acls, IpNet, Reloader, SecurityConfig};
+use tepui_scheduler::security::{Acls, IpNet};
+use tepui_scheduler::{Reloader, SecurityConfig};
 
 use crate::args::parse_duration;
 use crate::output;

@@ -27,7 +27,7 @@ use crate::http::App;
 use crate::http::api::checkpoints::has_master_credentials;
 use crate::http::middleware::{admission, forward};
 use crate::http::response::respond;
-use crate::security::hosts::speaks_for;
+use crate::security_admin::hosts::speaks_for;
 
 const MAX_BODY_BYTES: usize = 16 << 10;
 const MAX_RELAYED_CHECKS: usize = 64;

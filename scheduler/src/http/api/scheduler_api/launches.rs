@@ -15,7 +15,7 @@ use tepui_scheduler_core::master::launch_bytes;
 use tepui_std_ext::clock::unix_time_ms;
 
 use crate::http::App;
-use crate::runtime::launch_gate::{LaunchRequest, LaunchTicket};
+use crate::replication::launch_gate::{LaunchRequest, LaunchTicket};
 
 /// The SDK of 0.2.0 recognizes the text before the colon.
 const OVERLOADED: &str = "the leader is overloaded: too many launches are waiting; \

@@ -17,10 +17,10 @@ use tepui_scheduler_core::authorization::Action;
 use super::{require_field, typed_response};
 use crate::http::App;
 use crate::http::access::Caller;
-use crate::http::app::unconfirmed_read;
 use crate::http::middleware::redirect;
 use crate::http::response::respond;
-use crate::runtime::role::Role;
+use crate::node::unconfirmed_read;
+use crate::replication::role::Role;
 use crate::view::registers;
 use crate::view::viewer::driver_object;
 

@@ -21,8 +21,8 @@ use super::require_field;
 use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::response::respond;
+use crate::replication::role::Role;
 use crate::runtime::request_relay::Recipient;
-use crate::runtime::role::Role;
 use crate::view::viewer::{Identity, Viewer, driver_object};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

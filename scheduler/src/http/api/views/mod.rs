@@ -145,7 +145,7 @@ impl ViewRequest<'_> {
 
     async fn render(&self, name: &str) -> ViewResult {
         if matches!(name, "cluster" | "overview") && self.query.get("kind").is_none() {
-            crate::monitor::wait_until_settled(self.app).await;
+            crate::monitor::wait_until_settled(&self.app.monitor).await;
         }
 
         let render: fn(&Scope) -> ViewResult = match name {

@@ -22,7 +22,7 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
     let Some(local) = &scope.local else {
         return Err(HttpError::unavailable("only the leading master knows the queue, and none responds"));
     };
-    let report = QueueReport::new(&scope.app.stats.monitor, &scope.registry, &scope.viewer, &local.queue);
+    let report = QueueReport::new(&scope.app.monitor, &scope.registry, &scope.viewer, &local.queue);
     let mut demands = report.list();
     demands.retain(|demand| is_selected(query, demand));
 

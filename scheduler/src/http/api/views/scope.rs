@@ -21,7 +21,7 @@ use super::query::Query;
 use super::{conflict, merge};
 use crate::http::App;
 use crate::monitor::Report;
-use crate::runtime::read_view::ReadView;
+use crate::view::read_view::ReadView;
 use crate::view::viewer::{Viewer, find_framework};
 use crate::view::{amounts, tasks};
 
@@ -52,7 +52,7 @@ impl Scope {
     }
 
     pub(super) fn report(&self) -> Report<'_> {
-        Report::new(&self.app, &self.viewer)
+        Report::new(&self.app.monitor, &self.viewer)
     }
 
     pub(super) fn allows(&self, action: Action, object: &Object<'_>) -> bool {

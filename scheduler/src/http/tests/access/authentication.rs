@@ -8,8 +8,8 @@ use tepui_scheduler_core::{OperatorCall, Registry, Reply};
 
 use crate::config::Authentication;
 use crate::http::tests::fixture::{Fixture, serving, text};
+use crate::replication::role::Role;
 use crate::runtime::handle::Message;
-use crate::runtime::role::Role;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const TEARDOWN: &str = r#"{"type":"TEARDOWN","teardown":{"framework_id":{"value":"f"}}}"#;

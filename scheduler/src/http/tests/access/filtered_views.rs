@@ -13,7 +13,7 @@ use crate::http::tests::fixture::{Fixture, json, text};
 use crate::http::tests::secure_fixture::{
     Header, PASSWORD, TEPUI_API, add_workloads, anonymous, bearer, registry, start,
 };
-use crate::runtime::applied_state::PublishedRegistry;
+use crate::replication::applied_state::PublishedRegistry;
 
 /// Returns each view that shows the fixture's workloads, with its name.
 async fn read_views(master: &Fixture, client: &Header) -> Vec<(&'static str, String)> {

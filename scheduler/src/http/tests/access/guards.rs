@@ -15,7 +15,7 @@ use crate::http::tests::fixture::{json, text};
 use crate::http::tests::secure_fixture::{
     REACHED_CORE, TEPUI_API, anonymous, basic, bearer, driver_token, registry, start, token,
 };
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 const WHOAMI: &str = "/tepui/v1/auth/whoami";
 

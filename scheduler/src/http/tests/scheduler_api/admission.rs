@@ -9,8 +9,8 @@ use tepui_proto::v1::scheduler;
 use tepui_scheduler_core::{OperatorCall, RejectionKind, Reply};
 
 use crate::http::tests::fixture::{BODY_LIMIT, Fixture, serving, text};
+use crate::replication::role::Role;
 use crate::runtime::handle::{Message, OpenedStream};
-use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 
 type Headers<'a> = &'a [(&'a str, &'a str)];

@@ -10,7 +10,7 @@ use tepui_proto::v1::scheduler::Call;
 use crate::config::Authentication;
 use crate::http::tests::core_fixture::{CoreFixture, encodings};
 use crate::http::tests::fixture::{BODY_LIMIT, Fixture, serving, text};
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 const PATH: &str = "/api/v1/scheduler?a=%2F&b";
 const SUBSCRIBE: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::http::tests::core_fixture::CoreFixture;
 use crate::http::tests::fixture::{self, Fixture};
-use crate::runtime::role::Role;
+use crate::replication::role::Role;
 
 /// The clock is paused, so this passes only when nothing else can happen.
 const IDLE: Duration = Duration::from_millis(1);

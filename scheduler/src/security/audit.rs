@@ -33,15 +33,15 @@ const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The content of one line. Empty fields are omitted.
 #[derive(Default)]
-pub(super) struct AuditRecord<'a> {
-    pub(super) principal: Option<&'a str>,
+pub(crate) struct AuditRecord<'a> {
+    pub(crate) principal: Option<&'a str>,
     /// The person who acted, if the principal is a team.
-    pub(super) member: &'a str,
-    pub(super) client: &'a str,
-    pub(super) action: &'a str,
-    pub(super) object: &'a str,
-    pub(super) rule: &'a str,
-    pub(super) detail: &'a str,
+    pub(crate) member: &'a str,
+    pub(crate) client: &'a str,
+    pub(crate) action: &'a str,
+    pub(crate) object: &'a str,
+    pub(crate) rule: &'a str,
+    pub(crate) detail: &'a str,
 }
 
 pub(crate) struct AuditLog {
@@ -81,7 +81,7 @@ impl AuditLog {
         self.record_request(event, member.unwrap_or_default(), "", "");
     }
 
-    pub(super) fn record_request(&self, event: &AuditEvent, member: &str, client: &str, detail: &str) {
+    pub(crate) fn record_request(&self, event: &AuditEvent, member: &str, client: &str, detail: &str) {
         if event.verdict == Verdict::WouldDeny {
             self.security.note_denial(event.to_string());
         }
@@ -99,7 +99,7 @@ impl AuditLog {
         self.record(event.verdict, &record);
     }
 
-    pub(super) fn record(&self, verdict: Verdict, record: &AuditRecord<'_>) {
+    pub(crate) fn record(&self, verdict: Verdict, record: &AuditRecord<'_>) {
         if !self.is_configured && self.security.tls().mode() == Mode::Off {
             return;
         }
@@ -124,7 +124,7 @@ impl AuditLog {
 }
 
 /// Makes a client's text fit for the log or for `tepui security status`.
-pub(super) fn sanitize(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     escape_control(&truncate(&redact_text(text), MAX_FIELD_BYTES)).into_owned()
 }
 

@@ -10,8 +10,8 @@ use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::config::ProcessInfo;
-use crate::runtime::applied_state::AppliedState;
-use crate::runtime::replica::Replica;
+use crate::replication::applied_state::AppliedState;
+use crate::replication::replica::Replica;
 use crate::view::viewer::Viewer;
 
 /// A consistent snapshot of the state, for serving a read.

@@ -1,15 +1,17 @@
-//! Backup targets: where scheduled backups are stored. The program that runs the master supplies the one for S3.
+//! Settings and targets of scheduled backups. The program that runs the master supplies the target for S3.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir, sync_dir};
 
 /// The suffix of a file that is being written, or that a crash has left.
-pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+pub(crate) const PARTIAL_SUFFIX: &str = ".partial";
 
 /// Writes the bytes of a backup.
 pub type BackupContent = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
@@ -71,4 +73,13 @@ impl BackupTarget for BackupDirectory {
     fn remove(&self, name: &str) -> io::Result<()> {
         fs::remove_file(self.0.join(name))
     }
+}
+
+/// Settings of scheduled backups.
+#[derive(Clone, Debug)]
+pub struct BackupSchedule {
+    pub target: Arc<dyn BackupTarget>,
+    pub interval: Duration,
+    /// Number of backups to keep.
+    pub keep: usize,
 }

@@ -10,8 +10,8 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::registry::{MAX_USERS, Preset, UserRecord};
 
-use super::api::conflict;
-use super::messages::CreateToken;
+use super::change::conflict;
+use crate::security::messages::CreateToken;
 
 pub(super) const ADMIN_USER: &str = "admin";
 const MAX_NAME_BYTES: usize = 128;

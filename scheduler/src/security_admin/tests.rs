@@ -8,8 +8,8 @@ use tepui_proto::{role_user, v1};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{DriverRecord, MAX_USERS, Preset, TokenKind, TokenRecord, UserRecord};
 
-use super::messages::{CreateToken, Handover, Revocation};
 use super::{handover, separation, tokens, users};
+use crate::security::messages::{CreateToken, Handover, Revocation};
 
 fn split(list: &str) -> Vec<String> {
     list.split_whitespace().map(str::to_owned).collect()

@@ -11,14 +11,18 @@ use futures::future::join_all;
 use tepui_http::{HttpError, response};
 use tepui_scheduler_core::authorization::{Authorizer, describe_revoked_owner, driver_requirements};
 use tepui_scheduler_core::registry::{ChangeSecurity, SecurityMode, TokenKind};
-use tepui_std_ext::sync::lock;
 use tepui_tls::{CA_LIFETIME, ConnectionInfo, HostKind, Mode, unix_now};
 
-use super::api::{build_access, commit, conflict, forbidden, get_signer, internal, json, with_audit};
-use super::messages::{ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, HostInfo, SecurityStatus, Transition};
-use super::state::{self, Signer};
-use super::{client, to_json, tokens};
-use crate::http::App;
+use super::change::{
+    build_access, commit, conflict, forbidden, get_signer, internal, json, refresh, with_audit,
+};
+use super::tokens;
+use crate::node::Node;
+use crate::security::messages::{
+    ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, HostInfo, SecurityStatus, Transition,
+};
+use crate::security::state::{self, Signer};
+use crate::security::{client, to_json};
 
 const DEFAULT_QUIET_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of agents, and of drivers, that are listed as blockers.
@@ -32,12 +36,12 @@ pub(super) fn add_first_ca(change: ChangeSecurity, signer: &Signer, mode: Securi
 
 /// Adds an administrator's token for a caller that has the sealing key. In mode `off` this enables security. Later it
 /// also takes a master's certificate, so that a recorded request cannot bring back a revoked token.
-pub(super) async fn create_admin(
-    app: &App,
+pub(crate) async fn create_admin(
+    node: &Node,
     connection: Option<&ConnectionInfo>,
     sealed: &[u8],
 ) -> Result<Response, HttpError> {
-    let security = &app.security;
+    let security = &node.security;
     let wrong_key = || {
         forbidden(
             "this key is not in security/sealing.key of the leader's work directory, or the master cannot read it",
@@ -45,15 +49,15 @@ pub(super) async fn create_admin(
     };
     let key = match security.sealing_key() {
         Some(key) => (*key).clone(),
-        None => state::read_sealing_key(&security.config.work_dir).map_err(|_| wrong_key())?,
+        None => state::read_sealing_key(&security.config().work_dir).map_err(|_| wrong_key())?,
     };
 
     let request = key.open(ADMIN_REQUEST_CONTEXT, sealed).map_err(|_| wrong_key())?;
     let (digest, id) = request.split_at_checked(32).ok_or_else(wrong_key)?;
     let id = String::from_utf8_lossy(id);
 
-    if security.tls.mode() == Mode::Off {
-        let blockers = check_masters(app, Some(key.id())).await;
+    if security.tls().mode() == Mode::Off {
+        let blockers = check_masters(node, Some(key.id())).await;
         if !blockers.is_empty() {
             return Err(conflict(blockers.join("; ")));
         }
@@ -61,8 +65,8 @@ pub(super) async fn create_admin(
 
     let host = connection.and_then(|connection| connection.host.as_deref());
     let is_master =
-        host.is_some_and(|host| host.identity.kind == HostKind::Master && security.tls.is_current(host));
-    commit(app, &|state| match state.mode() {
+        host.is_some_and(|host| host.identity.kind == HostKind::Master && security.tls().is_current(host));
+    commit(node, &|state| match state.mode() {
         SecurityMode::Off => {
             let signer = Signer::generate(key.clone()).map_err(internal)?;
             Ok(Some(add_first_ca(tokens::add_admin(&id, digest), &signer, SecurityMode::Mixed)))
@@ -73,20 +77,20 @@ pub(super) async fn create_admin(
     })
     .await?;
 
-    let access = to_json(&build_access(app, &get_signer(app)?, String::new()));
+    let access = to_json(&build_access(node, &get_signer(node)?, String::new()));
     let sealed = key.seal(&format!("{ADMIN_RESPONSE_CONTEXT} {id}"), &access);
     let detail = format!("created token {id} for user admin with the sealing key");
     Ok(with_audit(response::body("application/octet-stream", sealed), detail))
 }
 
-pub(super) async fn enter_strict(app: &App, request: Transition) -> Result<Response, HttpError> {
+pub(crate) async fn enter_strict(node: &Node, request: Transition) -> Result<Response, HttpError> {
     let mut blockers = Vec::new();
-    if app.security.tls.mode() == Mode::Mixed {
-        blockers = check_masters(app, None).await;
+    if node.security.tls().mode() == Mode::Mixed {
+        blockers = check_masters(node, None).await;
         if !request.force {
-            blockers.extend(check_agents(app));
+            blockers.extend(check_agents(node));
             blockers.extend(check_clients(
-                app,
+                node,
                 request.quiet_period_ms.map_or(DEFAULT_QUIET_PERIOD, Duration::from_millis),
             ));
         }
@@ -96,33 +100,33 @@ pub(super) async fn enter_strict(app: &App, request: Transition) -> Result<Respo
     }
 
     let change = ChangeSecurity { mode: Some(SecurityMode::Strict as i32), ..Default::default() };
-    commit(app, &|state| Ok((state.mode() == SecurityMode::Mixed).then(|| change.clone()))).await?;
+    commit(node, &|state| Ok((state.mode() == SecurityMode::Mixed).then(|| change.clone()))).await?;
     Ok(with_audit(json(&blockers), "switched to strict".to_owned()))
 }
 
-pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, HttpError> {
+pub(crate) async fn rotate(node: &Node, request: Transition) -> Result<Response, HttpError> {
     if request.old_ca_cert.is_empty() {
         return Err(HttpError::bad_request("expecting 'old_ca_cert' to be present"));
     }
 
-    let before = app.applied_state.latest().registry.security.settings.authorities.clone();
+    let before = node.applied_state.latest().registry.security.settings.authorities.clone();
     let mut blockers = Vec::new();
     if before.first().is_none_or(|oldest| oldest.certificate != request.old_ca_cert) {
         return Ok(json(&blockers));
     }
 
     // The checks compare with the state in effect, which must not be older than `before`.
-    super::refresh(app).await;
-    blockers = check_masters(app, None).await;
+    refresh(node).await;
+    blockers = check_masters(node, None).await;
     if before.len() > 1 && !request.force {
-        blockers.extend(check_agents(app));
+        blockers.extend(check_agents(node));
     }
     if !blockers.is_empty() {
         return Ok(json(&blockers));
     }
 
     let (authorities, detail) = if let [old] = &before[..] {
-        let signer = get_signer(app)?;
+        let signer = get_signer(node)?;
         let ca = signer.ca.generate_successor(unix_now(), CA_LIFETIME).map_err(internal)?;
         blockers.push("hosts are switching to the new CA".to_owned());
         (vec![old.clone(), Signer { ca, ..signer }.to_record()], "added a new CA")
@@ -130,7 +134,7 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
         (before[1..].to_vec(), "dropped the old CA")
     };
 
-    commit(app, &|state| {
+    commit(node, &|state| {
         if state.settings.authorities != before {
             return Err(HttpError::unavailable("another request has advanced the rotation"));
         }
@@ -140,30 +144,30 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
     Ok(with_audit(json(&blockers), detail.to_owned()))
 }
 
-pub(super) async fn get_status(app: &App) -> SecurityStatus {
-    let active = app.security.active.load_full();
+pub(crate) async fn get_status(node: &Node) -> SecurityStatus {
+    let active = node.security.active();
     let mode = active.cached.mode;
     let ca_certs = active.cached.ca_certs();
     let mut blockers = Vec::new();
 
     if mode == Mode::Mixed || ca_certs.len() > 1 {
-        blockers = check_masters(app, None).await;
-        blockers.extend(check_agents(app));
+        blockers = check_masters(node, None).await;
+        blockers.extend(check_agents(node));
     }
     if mode == Mode::Mixed {
-        blockers.extend(check_clients(app, DEFAULT_QUIET_PERIOD));
+        blockers.extend(check_clients(node, DEFAULT_QUIET_PERIOD));
     }
 
-    let latest = app.applied_state.latest();
+    let latest = node.applied_state.latest();
     let state = &latest.registry.security;
     let shared_unix_users = super::separation::list_shared_users(state);
     let submitters: Vec<_> = super::separation::list_submitters(state).collect();
-    let mut warnings = super::separation::check_agents(app, &submitters);
+    let mut warnings = super::separation::check_agents(node, &submitters);
     let live = latest.registry.drivers.values().filter(|driver| !driver.has_ended());
     warnings
         .extend(live.filter_map(|driver| describe_revoked_owner(&latest.registry, driver)).take(MAX_LISTED));
 
-    let activity = lock(&app.security.activity);
+    let activity = node.security.activity();
     let agents = latest.registry.security.hosts.values().filter(|host| host.kind() == TokenKind::Agent);
     let hosts = agents.map(|host| HostInfo {
         id: host.id.clone(),
@@ -175,11 +179,11 @@ pub(super) async fn get_status(app: &App) -> SecurityStatus {
 }
 
 /// Lists the other masters that lack this master's mode and CAs or, in mode `off`, the sealing key.
-async fn check_masters(app: &App, key_id: Option<String>) -> Vec<String> {
-    let active = app.security.active.load_full();
-    let tls = active.signer.as_ref().map(|_| app.security.tls());
-    let mut members = app.replica.status().members;
-    members.remove(&app.info.node_id);
+async fn check_masters(node: &Node, key_id: Option<String>) -> Vec<String> {
+    let active = node.security.active();
+    let tls = active.signer.as_ref().map(|_| node.security.tls());
+    let mut members = node.replica.status().members;
+    members.remove(&node.info.node_id);
 
     let mut requests = Vec::new();
     for (peer, _) in members.values() {
@@ -207,10 +211,10 @@ async fn check_masters(app: &App, key_id: Option<String>) -> Vec<String> {
 }
 
 /// Lists the reachable agents that have not confirmed the current policy over TLS.
-fn check_agents(app: &App) -> Vec<String> {
-    let latest = app.applied_state.latest();
-    let version = app.security.policy_version();
-    let activity = lock(&app.security.activity);
+fn check_agents(node: &Node) -> Vec<String> {
+    let latest = node.applied_state.latest();
+    let version = node.security.policy_version();
+    let activity = node.security.activity();
     let applied: BTreeMap<&str, &str> =
         activity.links.values().map(|link| (link.agent_id.as_str(), link.policy_version.as_str())).collect();
 
@@ -227,10 +231,10 @@ fn check_agents(app: &App) -> Vec<String> {
 }
 
 /// Lists the clients and drivers that `strict` would refuse.
-fn check_clients(app: &App, quiet_period: Duration) -> Vec<String> {
-    let mut blockers = lock(&app.security.activity).list_recent(quiet_period);
+fn check_clients(node: &Node, quiet_period: Duration) -> Vec<String> {
+    let mut blockers = node.security.activity().list_recent(quiet_period);
 
-    let latest = app.applied_state.latest();
+    let latest = node.applied_state.latest();
     let live = latest.registry.drivers.values().filter(|driver| !driver.has_ended());
     let drivers = live.filter_map(|driver| {
         let name = driver.name();
@@ -240,7 +244,7 @@ fn check_clients(app: &App, quiet_period: Duration) -> Vec<String> {
             ));
         };
 
-        let authorizer = Authorizer::new(app.security.acls(), &latest.registry, Some(submitter))
+        let authorizer = Authorizer::new(node.security.acls(), &latest.registry, Some(submitter))
             .with_mode(SecurityMode::Strict);
         let mut requirements = driver_requirements(driver.spec.as_ref()?).into_iter();
         let (action, object) = requirements.find(|(action, object)| !authorizer.allows(*action, object))?;

@@ -13,9 +13,9 @@ use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
 use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, watch};
 
-use crate::copy_check::CopyReporter;
-use crate::runtime::launch_gate::LaunchGate;
-use crate::runtime::register_waiters::RegisterWaiters;
+use super::launch_gate::LaunchGate;
+use super::register_waiters::RegisterWaiters;
+use crate::replication::peer_reports::PeerReports;
 
 /// A registry with its position in the log.
 #[derive(Clone)]
@@ -58,15 +58,7 @@ pub(crate) struct AppliedState {
     feeds: Vec<Arc<ChangeFeed>>,
     pub(crate) register_waiters: RegisterWaiters,
     pub(crate) launch_gate: Arc<LaunchGate>,
-    /// This master's response to `monitor::DISK_QUERY`.
-    pub(crate) disk_report: ArcSwap<Vec<u8>>,
-    /// This master's response to `monitor::CERTIFICATE_QUERY`.
-    pub(crate) certificate_report: ArcSwap<Vec<u8>>,
-    /// This master's response to `monitor::SETUP_QUERY`.
-    pub(crate) setup_report: ArcSwap<Vec<u8>>,
-    /// This master's response to `monitor::STALLS_QUERY`.
-    pub(crate) stall_report: ArcSwap<Vec<u8>>,
-    pub(crate) copy_reporter: CopyReporter,
+    pub(crate) reports: PeerReports,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
 }
@@ -105,11 +97,7 @@ impl AppliedState {
             feeds,
             register_waiters: RegisterWaiters::default(),
             launch_gate: Arc::default(),
-            disk_report: ArcSwap::default(),
-            certificate_report: ArcSwap::default(),
-            setup_report: ArcSwap::default(),
-            stall_report: ArcSwap::default(),
-            copy_reporter: CopyReporter::default(),
+            reports: PeerReports::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),
         })

@@ -13,7 +13,7 @@ use tepui_http::{HttpError, budget, response};
 use tepui_proto::dns::zone::{MAX_WAIT_SECS, VERSION_PARAMETER};
 use tepui_proto::{MediaType, plain};
 
-use super::feed::ZoneVersion;
+use crate::dns::ZoneVersion;
 use crate::http::App;
 use crate::http::api::agent_link::authenticate;
 use crate::http::middleware::redirect;

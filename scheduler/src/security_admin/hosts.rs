@@ -17,16 +17,15 @@ use tepui_scheduler_core::registry::{
     ChangeSecurity, HostRecord, SecurityMode, SecurityState, TokenKind, TokenRecord,
 };
 use tepui_std_ext::clock::unix_time_ms;
-use tepui_std_ext::sync::lock;
 use tepui_tls::{CertificateInfo, ConnectionInfo, HostKind, JoinToken, Mode, PublicKey};
 
-use super::activity::AgentLink;
-use super::api::{commit, conflict, forbidden, get_signer, internal, json, with_audit};
-use super::messages::MasterGrant;
-use super::state::{CachedState, host_id};
+use super::change::{commit, conflict, forbidden, get_signer, internal, json, with_audit};
 use super::tokens;
-use crate::http::App;
-use crate::http::api::agent_link::check_secret;
+use crate::node::Node;
+use crate::secret::check_secret;
+use crate::security::activity::AgentLink;
+use crate::security::messages::MasterGrant;
+use crate::security::state::{CachedState, host_id};
 
 const MAX_NAME_BYTES: usize = 255;
 
@@ -49,7 +48,7 @@ pub(crate) fn speaks_for(host: &HostRecord, agent_id: &str) -> bool {
 
 /// Checks that a call is for the host's own agent. A first registration gets its agent ID here.
 pub(crate) async fn bind_call(
-    app: &App,
+    node: &Node,
     host: &HostRecord,
     headers: &HeaderMap,
     call: &mut Call,
@@ -65,7 +64,7 @@ pub(crate) async fn bind_call(
 
     if !speaks_for(host, &agent_id) {
         // During a migration, an agent's first plain registration can overtake its join.
-        commit(app, &|state| {
+        commit(node, &|state| {
             let record = state.hosts.get(host.id.as_str()).filter(|record| {
                 state.mode() == SecurityMode::Mixed
                     && record.agent_id.is_empty()
@@ -92,12 +91,12 @@ pub(crate) async fn bind_call(
     let user_support =
         headers.get(USER_SUPPORT_HEADER).and_then(|value| UserSupport::parse(value.to_str().ok()?));
     let link = AgentLink { agent_id, policy_version, user_support };
-    lock(&app.security.activity).links.insert(host.id.clone(), link);
+    node.security.activity().links.insert(host.id.clone(), link);
     Ok(())
 }
 
-pub(super) async fn join(
-    app: &App,
+pub(crate) async fn join(
+    node: &Node,
     headers: &HeaderMap,
     request: JoinRequest,
 ) -> Result<Response, HttpError> {
@@ -106,9 +105,9 @@ pub(super) async fn join(
     let kind = if request.master { TokenKind::Master } else { TokenKind::Agent };
 
     // Before the queue for changes, so that strangers cannot fill it.
-    find_token(&app.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?;
+    find_token(&node.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?;
     if token.is_none() {
-        check_secret(app.secret.as_ref(), headers)?;
+        check_secret(node.secret.as_ref(), headers)?;
     }
 
     let key = parse_key(&request)
@@ -125,15 +124,15 @@ pub(super) async fn join(
     check_name("hostname", &host.hostname)?;
     check_name("agent_id", &host.agent_id)?;
 
-    commit(app, &|state| plan_join(state, token.as_ref(), &host, unix_time_ms())).await?;
+    commit(node, &|state| plan_join(state, token.as_ref(), &host, unix_time_ms())).await?;
 
     let response = if request.master {
-        let mut state = CachedState::from_settings(&app.applied_state.latest().registry.security.settings);
-        state.peers = app.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();
-        let needs_secret = state.mode == Mode::Mixed && app.secret.is_some();
-        json(&MasterGrant { sealing_key: get_signer(app)?.key_ring.encode(), state, needs_secret })
+        let mut state = CachedState::from_settings(&node.applied_state.latest().registry.security.settings);
+        state.peers = node.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();
+        let needs_secret = state.mode == Mode::Mixed && node.secret.is_some();
+        json(&MasterGrant { sealing_key: get_signer(node)?.key_ring.encode(), state, needs_secret })
     } else {
-        grant(app, &key)?
+        grant(node, &key)?
     };
 
     let credential = token.map_or("the cluster secret".to_owned(), |token| format!("token {}", token.id));
@@ -211,22 +210,22 @@ fn check_unclaimed(state: &SecurityState, host_id: &str, agent_id: &str) -> Resu
 }
 
 /// Issues a certificate for a registered key. The caller needs no proof, because only the key's holder can use it.
-pub(super) fn renew(app: &App, request: &JoinRequest) -> Result<Response, HttpError> {
-    let latest = app.applied_state.latest();
+pub(crate) fn renew(node: &Node, request: &JoinRequest) -> Result<Response, HttpError> {
+    let latest = node.applied_state.latest();
     match parse_key(request).filter(|key| find_agent(&latest.registry.security, &host_id(key), key).is_some())
     {
-        Some(key) => grant(app, &key),
+        Some(key) => grant(node, &key),
         None => Err(forbidden(
             "this host is unknown or revoked; join with a token from `tepui token create --agent`",
         )),
     }
 }
 
-fn grant(app: &App, key: &PublicKey) -> Result<Response, HttpError> {
+fn grant(node: &Node, key: &PublicKey) -> Result<Response, HttpError> {
     // The policy is read first, so that the certificate is never from an older CA than the policy names.
-    let policy = app.security.active.load().policy.clone();
-    let lifetime = app.security.config.security.certificate_lifetime;
-    let chain = get_signer(app)?.issue(HostKind::Agent, key, &[], lifetime).map_err(internal)?;
+    let policy = node.security.active().policy.clone();
+    let lifetime = node.security.config().security.certificate_lifetime;
+    let chain = get_signer(node)?.issue(HostKind::Agent, key, &[], lifetime).map_err(internal)?;
     let info = CertificateInfo::from_pem(&chain).map_err(internal)?;
     let renew_at_ms = info.renew_at() * 1000;
     let expires_ms = info.not_after * 1000;

@@ -15,18 +15,18 @@ use tepui_scheduler_core::registry::{
     ChangeSecurity, DriverHandover, DriverRecord, Preset, SecurityMode, UserRecord,
 };
 
-use super::api::{commit, conflict, json, with_audit};
-use super::messages::{Handover, HandoverResult};
+use super::change::{commit, conflict, json, with_audit};
 use super::separation::{self, join_names};
 use super::users;
-use crate::http::App;
+use crate::node::Node;
+use crate::security::messages::{Handover, HandoverResult};
 use crate::view::tasks;
 use crate::view::viewer::task_object;
 
-pub(super) async fn hand_over(app: &App, request: Handover) -> Result<Response, HttpError> {
+pub(crate) async fn hand_over(node: &Node, request: Handover) -> Result<Response, HttpError> {
     let planned = std::sync::OnceLock::new();
-    commit(app, &|_| {
-        let change = plan(&app.applied_state.latest().registry, app.security.acls(), &request)?;
+    commit(node, &|_| {
+        let change = plan(&node.applied_state.latest().registry, node.security.acls(), &request)?;
         Ok(Some(planned.get_or_init(|| change).clone()))
     })
     .await?;
@@ -36,8 +36,8 @@ pub(super) async fn hand_over(app: &App, request: Handover) -> Result<Response, 
     let recipient = change.put_users.first().map(users::describe).unwrap_or_default();
     let detail = format!("handed over from {} to {recipient}: {}", request.from, join_names(&drivers));
 
-    let registry = &app.applied_state.latest().registry;
-    let mut warnings = separation::check_principal(app, &request.to);
+    let registry = &node.applied_state.latest().registry;
+    let mut warnings = separation::check_principal(node, &request.to);
     let ended = drivers.iter().filter(|name| registry.driver(name).is_some_and(|driver| driver.has_ended()));
     let ended: Vec<String> = ended.filter(|name| !job_driver::is_reserved(name)).cloned().collect();
     if !ended.is_empty() {

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use tepui_scheduler_core::registry::TokenRecord;
 use tepui_std_ext::clock::{unix_time_ms, uptime_ms};
 
-use super::api::commit;
+use super::change::commit;
 use super::tokens::delete_tokens;
-use crate::http::App;
+use crate::node::Node;
 
 #[derive(Default)]
 pub(super) struct PostdatedTokens {
@@ -19,8 +19,8 @@ pub(super) struct PostdatedTokens {
 
 impl PostdatedTokens {
     /// Every master counts the time, and the one that is serving deletes.
-    pub(super) async fn expire(&mut self, app: &App, is_serving: bool) {
-        let state = app.applied_state.latest().registry.security.clone();
+    pub(super) async fn expire(&mut self, node: &Node, is_serving: bool) {
+        let state = node.applied_state.latest().registry.security.clone();
         self.deadlines_ms.retain(|id, _| state.tokens.contains_key(id.as_str()));
 
         let now_ms = unix_time_ms();
@@ -33,7 +33,7 @@ impl PostdatedTokens {
 
         if is_serving && !due.is_empty() {
             let deleted =
-                commit(app, &|state| Ok(Some(delete_tokens(state, &|token| due.contains(&token.id))))).await;
+                commit(node, &|state| Ok(Some(delete_tokens(state, &|token| due.contains(&token.id))))).await;
             if deleted.is_ok() {
                 tracing::info!(tokens = ?due, "deleted tokens whose lifetime has passed before their date of expiry");
             }

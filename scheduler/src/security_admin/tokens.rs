@@ -11,11 +11,12 @@ use tepui_scheduler_core::registry::{
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_tls::JoinToken;
 
-use super::api::{build_access, commit, conflict, get_signer, json, with_audit};
-use super::messages::{CreateToken, Revocation, TokenInfo};
+use super::change::{build_access, commit, conflict, get_signer, json, with_audit};
+use super::hosts::speaks_for;
 use super::users::{self, ADMIN_USER, preset_name};
-use super::{handover, separation, speaks_for};
-use crate::http::App;
+use super::{handover, separation};
+use crate::node::Node;
+use crate::security::messages::{CreateToken, Revocation, TokenInfo};
 
 const AGENT_TTL_MS: u64 = 24 * 3_600_000;
 const MASTER_TTL_MS: u64 = 3_600_000;
@@ -46,7 +47,7 @@ pub(super) fn add_admin(id: &str, digest: &[u8]) -> ChangeSecurity {
     ChangeSecurity { put_tokens: vec![token], put_users: vec![user], ..Default::default() }
 }
 
-pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, HttpError> {
+pub(crate) async fn create(node: &Node, request: CreateToken) -> Result<Response, HttpError> {
     let (kind, default_ttl_ms, uses_left) = match (request.kind.as_str(), request.uses) {
         ("agent", None | Some(1..)) => (TokenKind::Agent, AGENT_TTL_MS, request.uses),
         ("master", None) => (TokenKind::Master, MASTER_TTL_MS, Some(1)),
@@ -55,7 +56,7 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         _ => return Err(HttpError::bad_request("'uses' applies only to agents, and must be at least 1")),
     };
 
-    let signer = get_signer(app)?;
+    let signer = get_signer(node)?;
     let now_ms = unix_time_ms();
     let ttl_ms = request.ttl_ms.unwrap_or(default_ttl_ms);
     let (principal, member) = match kind {
@@ -76,12 +77,12 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
         member: member.to_owned(),
     };
 
-    commit(app, &|state| {
+    commit(node, &|state| {
         let mut change = delete_tokens(state, &|token| is_expired(token, now_ms));
         change.put_tokens.push(record.clone());
         if kind == TokenKind::User {
-            let registry = &app.applied_state.latest().registry;
-            let passwords = app.security.credentials();
+            let registry = &node.applied_state.latest().registry;
+            let passwords = node.security.credentials();
             change.put_users.push(users::plan_principal(registry, &request)?);
             change
                 .delete_users
@@ -91,13 +92,13 @@ pub(super) async fn create(app: &App, request: CreateToken) -> Result<Response, 
     })
     .await?;
 
-    let holder = match app.applied_state.latest().registry.security.users.get(principal) {
+    let holder = match node.applied_state.latest().registry.security.users.get(principal) {
         Some(team) if team.is_team => format!("user {member} in {}", users::describe(team)),
         Some(user) => users::describe(user),
         None => format!("{}s", kind_name(kind)),
     };
-    let mut access = build_access(app, &signer, token.encode());
-    access.warnings = separation::check_principal(app, principal);
+    let mut access = build_access(node, &signer, token.encode());
+    access.warnings = separation::check_principal(node, principal);
     Ok(with_audit(json(&access), format!("created token {} for {holder}", token.id)))
 }
 
@@ -114,7 +115,7 @@ pub(super) fn delete_tokens(state: &SecurityState, matches: &dyn Fn(&TokenRecord
     ChangeSecurity { delete_tokens, delete_hosts, ..Default::default() }
 }
 
-pub(super) fn list(state: &SecurityState) -> Vec<TokenInfo> {
+pub(crate) fn list(state: &SecurityState) -> Vec<TokenInfo> {
     let now_ms = unix_time_ms();
     let valid = state.tokens.values().filter(|token| !is_expired(token, now_ms));
     let described = valid.map(|token| {
@@ -136,9 +137,9 @@ pub(super) fn list(state: &SecurityState) -> Vec<TokenInfo> {
     described.collect()
 }
 
-pub(super) async fn revoke(app: &App, revocation: Revocation) -> Result<Response, HttpError> {
-    let before = app.applied_state.latest();
-    commit(app, &|state| plan_revocation(state, &revocation, unix_time_ms()).map(Some)).await?;
+pub(crate) async fn revoke(node: &Node, revocation: Revocation) -> Result<Response, HttpError> {
+    let before = node.applied_state.latest();
+    commit(node, &|state| plan_revocation(state, &revocation, unix_time_ms()).map(Some)).await?;
     let detail = describe_revocation(&before.registry, &revocation);
     Ok(with_audit(json(&detail), detail))
 }

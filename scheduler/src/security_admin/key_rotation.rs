@@ -10,36 +10,30 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Request;
 use axum::response::Response;
 use futures::future::join_all;
-use tepui_http::{HttpError, decode};
+use tepui_http::HttpError;
 use tepui_scheduler_core::registry::{ChangeSecurity, DURABILITY_LEVEL, ResealedSecret, SecurityState};
-use tepui_std_ext::sync::lock;
-use tepui_tls::{ConnectionInfo, HostKind, SealingKey, TlsError};
+use tepui_tls::{SealingKey, TlsError};
 
-use super::api::{commit, conflict, forbidden, get_signer, internal, json, with_audit};
-use super::key_ring::{KeyRing, MAX_KEYS};
-use super::messages::KeyRotation;
-use super::state::{CA_KEY_CONTEXT, sealing_key_path};
-use super::{ActiveState, Security, client};
-use crate::http::App;
-use crate::http::api::secrets;
-use crate::http::middleware::admission;
+use super::change::{commit, conflict, get_signer, internal, json, with_audit};
+use crate::node::Node;
+use crate::security::client;
+use crate::security::key_ring::{AddKeysError, KeyRing, secret_context};
+use crate::security::messages::KeyRotation;
+use crate::security::state::CA_KEY_CONTEXT;
 
-/// Limit of a request with a key ring or its fingerprints.
-pub(super) const MAX_RING_BYTES: usize = 128 * MAX_KEYS;
 /// A batch of secrets ends when it exceeds this size.
 const BATCH_BYTES: usize = 1 << 20;
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Takes one step, and responds with what remains.
-pub(super) async fn rotate(app: &App, request: KeyRotation) -> Result<Response, HttpError> {
+pub(crate) async fn rotate(node: &Node, request: KeyRotation) -> Result<Response, HttpError> {
     let key =
         SealingKey::parse(&request.new_key).map_err(|error| HttpError::bad_request(error.to_string()))?;
-    let signer = get_signer(app)?;
+    let signer = get_signer(node)?;
     let current_id = signer.sealing_key.id();
-    if app.applied_state.latest().registry.feature_level < DURABILITY_LEVEL {
+    if node.applied_state.latest().registry.feature_level < DURABILITY_LEVEL {
         return Err(conflict("upgrade all masters before rotating the sealing key"));
     }
 
@@ -49,20 +43,20 @@ pub(super) async fn rotate(app: &App, request: KeyRotation) -> Result<Response, 
                 "--key-file lacks the current sealing key {current_id}; copy security/sealing.key from a master"
             )));
         }
-        let blockers = distribute(app, key.clone()).await?;
+        let blockers = distribute(node, key.clone()).await?;
         if !blockers.is_empty() {
             return Ok(json(&blockers));
         }
     }
 
-    let ring = get_signer(app)?.key_ring;
+    let ring = get_signer(node)?.key_ring;
     let plan = |state: &SecurityState| plan_resealing(state, &ring, &key).map_err(internal);
-    if plan(&app.applied_state.latest().registry.security)?.is_none() {
+    if plan(&node.applied_state.latest().registry.security)?.is_none() {
         return Ok(json(&Vec::<String>::new()));
     }
 
-    commit(app, &|state| {
-        if get_signer(app)?.sealing_key.id() != current_id {
+    commit(node, &|state| {
+        if get_signer(node)?.sealing_key.id() != current_id {
             return Err(HttpError::unavailable("another request has changed the sealing key"));
         }
         plan(state)
@@ -75,30 +69,24 @@ pub(super) async fn rotate(app: &App, request: KeyRotation) -> Result<Response, 
 /// Stores the keys that another master sends. If it sends none, this master sends its own to all members.
 ///
 /// A response never has a key, because a removed master still has a valid certificate.
-pub(super) async fn exchange(app: &App, request: Request) -> Result<Response, HttpError> {
-    let host = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.host.as_deref());
-    if !host.is_some_and(|host| host.identity.kind == HostKind::Master && app.security.tls.is_current(host)) {
-        return Err(forbidden("this endpoint requires a master's certificate"));
-    }
-
-    let body = admission::read_body(request.into_body(), MAX_RING_BYTES).await?;
-    let Some(text) = decode::json::<Option<String>>(&body).await? else {
-        let ring = get_signer(app)?.key_ring;
-        return Ok(json(&exchange_with_all(app, Some(&ring)).await));
+pub(crate) async fn exchange(node: &Node, keys: Option<String>) -> Result<Response, HttpError> {
+    let Some(text) = keys else {
+        let ring = get_signer(node)?.key_ring;
+        return Ok(json(&exchange_with_all(node, Some(&ring)).await));
     };
 
     let ring = KeyRing::parse(&text).map_err(|error| HttpError::bad_request(error.to_string()))?;
-    Ok(json(&store_keys(app, ring).await?.ids()))
+    Ok(json(&store_keys(node, ring).await?.ids()))
 }
 
 /// Asks the other masters for the key of the registry's CA, if this master lacks it.
-pub(super) async fn fetch_missing_key(app: &App) {
-    let lacks_key = || app.security.lacks_key(&app.applied_state.latest().registry);
+pub(super) async fn fetch_missing_key(node: &Node) {
+    let lacks_key = || node.security.lacks_key(&node.applied_state.latest().registry);
     if !lacks_key() {
         return;
     }
 
-    let errors = exchange_with_all(app, None).await;
+    let errors = exchange_with_all(node, None).await;
     if lacks_key() {
         tracing::warn!(?errors, "failed to fetch the current sealing key from the other masters");
         tokio::time::sleep(FETCH_RETRY_DELAY).await;
@@ -106,19 +94,19 @@ pub(super) async fn fetch_missing_key(app: &App) {
 }
 
 /// Gives a key to all masters, and lists those that have not stored it.
-async fn distribute(app: &App, key: SealingKey) -> Result<Vec<String>, HttpError> {
-    let ring = store_keys(app, key.into()).await?;
-    Ok(exchange_with_all(app, Some(&ring)).await)
+async fn distribute(node: &Node, key: SealingKey) -> Result<Vec<String>, HttpError> {
+    let ring = store_keys(node, key.into()).await?;
+    Ok(exchange_with_all(node, Some(&ring)).await)
 }
 
 /// Returns a line for each master with which the exchange failed.
-async fn exchange_with_all(app: &App, ring: Option<&KeyRing>) -> Vec<String> {
-    let mut members = app.replica.status().members;
-    members.remove(&app.info.node_id);
+async fn exchange_with_all(node: &Node, ring: Option<&KeyRing>) -> Vec<String> {
+    let mut members = node.replica.status().members;
+    members.remove(&node.info.node_id);
 
     let exchanges = members.into_iter().map(|(id, (peer, _))| async move {
         let address = peer.api_addr;
-let error = client::send_keys(app.security.tls(), &address, ring).await.err()?;
+let error = client::send_keys(node.security.tls(), &address, ring).await.err()?;
 let reason = error.root_cause();
         Some(format!(
             "cannot exchange keys with master {id} at {address} ({reason}); if it is lost, run `tepui raft remove {id}`"
@@ -127,35 +115,13 @@ let reason = error.root_cause();
     join_all(exchanges).await.into_iter().flatten().collect()
 }
 
-async fn store_keys(app: &App, keys: KeyRing) -> Result<Arc<KeyRing>, HttpError> {
-    let security = app.security.clone();
+async fn store_keys(node: &Node, keys: KeyRing) -> Result<Arc<KeyRing>, HttpError> {
+    let security = node.security.clone();
     let stored = tokio::task::spawn_blocking(move || security.add_keys(&keys)).await;
-    stored.map_err(|_| HttpError::unavailable("the master is stopping"))?
-}
-
-impl Security {
-    /// Makes further keys durable and usable, and returns the whole ring. Blocks.
-    fn add_keys(&self, keys: &KeyRing) -> Result<Arc<KeyRing>, HttpError> {
-        let _exclusive = lock(&self.refresh_lock);
-        let mut active = ActiveState::clone(&self.active.load());
-        let signer = active.signer.as_mut().ok_or_else(|| conflict("the security mode is off"))?;
-
-        let ring = Arc::new(KeyRing::clone(&signer.key_ring).merge(keys));
-        if ring.keys().len() == signer.key_ring.keys().len() {
-            return Ok(ring);
-        }
-        if ring.keys().len() > MAX_KEYS {
-            return Err(conflict(format!(
-                "a cluster keeps at most {MAX_KEYS} sealing keys; delete the first lines of security/sealing.key on \
-                 all masters and restart them"
-            )));
-        }
-
-        ring.write(&sealing_key_path(&self.config.work_dir)).map_err(internal)?;
-        signer.key_ring = ring.clone();
-        self.active.store(Arc::new(active));
-        Ok(ring)
-    }
+    stored.map_err(|_| HttpError::unavailable("the master is stopping"))?.map_err(|error| match error {
+        AddKeysError::Write(error) => internal(error),
+        AddKeysError::ModeOff | AddKeysError::TooMany => conflict(error.to_string()),
+    })
 }
 
 /// Returns the next change that seals values with `key`, or `None` if all are.
@@ -175,7 +141,7 @@ fn plan_resealing(
 
     let mut bytes = 0;
     for (table_key, secret) in &state.secrets {
-        let context = secrets::context(&secret.role, &secret.name);
+        let context = secret_context(&secret.role, &secret.name);
         if key.open(&context, &secret.sealed_value).is_ok() {
             continue;
         }
@@ -212,7 +178,7 @@ mod tests {
         let old = SealingKey::generate();
         let new = SealingKey::generate();
         let set = |registry: &mut Registry, name: &str, value: &[u8]| {
-            let sealed_value = old.seal(&secrets::context("web", name), value);
+            let sealed_value = old.seal(&secret_context("web", name), value);
             let record =
                 SecretRecord { role: "web".into(), name: name.into(), sealed_value, ..Default::default() };
             apply(registry, Operation::SetSecret(record));
@@ -236,7 +202,7 @@ mod tests {
 
         assert_eq!((batches, registry.security.secrets.len()), (2, 12));
         for secret in registry.security.secrets.values() {
-            let value = new.open(&secrets::context("web", &secret.name), &secret.sealed_value).unwrap();
+            let value = new.open(&secret_context("web", &secret.name), &secret.sealed_value).unwrap();
             assert_eq!(value, if secret.name == "0" { &b"changed"[..] } else { &large[..] });
         }
     }

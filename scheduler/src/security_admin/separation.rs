@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use tepui_http::join::UserSupport;
 use tepui_proto::role_user;
 use tepui_scheduler_core::registry::{Preset, SecurityState, UserRecord};
-use tepui_std_ext::sync::lock;
 
-use super::messages::SharedUnixUser;
-use crate::http::App;
+use crate::node::Node;
+use crate::security::messages::SharedUnixUser;
 
 /// Maximum number of names in a sentence.
 const MAX_NAMES: usize = 10;
@@ -36,8 +35,8 @@ pub(super) fn list_shared_users(state: &SecurityState) -> Vec<SharedUnixUser> {
 }
 
 /// Returns what keeps the tasks of a user or team from being separate from those of other roles.
-pub(super) fn check_principal(app: &App, name: &str) -> Vec<String> {
-    let latest = app.applied_state.latest();
+pub(super) fn check_principal(node: &Node, name: &str) -> Vec<String> {
+    let latest = node.applied_state.latest();
     let state = &latest.registry.security;
     let Some(user) = list_submitters(state).find(|user| user.name == name) else { return Vec::new() };
 
@@ -52,15 +51,15 @@ pub(super) fn check_principal(app: &App, name: &str) -> Vec<String> {
             ));
         }
     }
-    warnings.extend(check_agents(app, &[user]));
+    warnings.extend(check_agents(node, &[user]));
     warnings
 }
 
 /// Returns the warnings about the agents that have contacted this leader, as far as they concern these submitters.
-pub(super) fn check_agents(app: &App, submitters: &[&UserRecord]) -> Vec<String> {
-    let latest = app.applied_state.latest();
+pub(super) fn check_agents(node: &Node, submitters: &[&UserRecord]) -> Vec<String> {
+    let latest = node.applied_state.latest();
     let mut hosts: BTreeMap<Option<UserSupport>, Vec<String>> = BTreeMap::new();
-    for (id, link) in &lock(&app.security.activity).links {
+    for (id, link) in &node.security.activity().links {
         if let Some(host) = latest.registry.security.hosts.get(id.as_str())
             && latest.registry.agents.contains_key(link.agent_id.as_str())
         {
