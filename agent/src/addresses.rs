@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use tepui_proto::address;
 
-use crate::{Config, Error};
+use crate::config::Config;
+use crate::error::Error;
 
 /// Returns the IP address to advertise: the listen address or, if that is unspecified, the local address of the route
 /// to the first master.

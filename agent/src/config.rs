@@ -1,9 +1,13 @@
 //! Agent configuration, fixed at startup. Defines the default timeouts and intervals of the server; the core has its
 //! own.
 
+pub(crate) mod network;
+pub(crate) mod pull;
+
 use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +17,16 @@ use tepui_proto::connections::Bounds;
 use tepui_proto::internal_ports::InternalPorts;
 use tepui_proto::origin::Origin;
 
-use crate::containerizer::NetworkOptions;
-use crate::images::PullOptions;
+use self::network::NetworkOptions;
+use self::pull::PullOptions;
 use crate::isolation::Isolation;
 
+/// The version reported to Mesos clients, some of which require a plain dotted number.
+pub(crate) const MESOS_VERSION: &str = "1.11.0";
+/// Tepui's own version.
+pub(crate) const PRODUCT_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Prefixes of variables that containers do not inherit: the agent's settings and the operator's secret.
+const PRIVATE_PREFIXES: [&[u8]; 3] = [b"LIBPROCESS_", b"MESOS_", b"TEPUI_"];
 /// Default connection limit; no real workload needs more.
 const DEFAULT_MAX_CONNECTIONS: usize = 4096;
 /// Default size of the fetcher cache, as in Mesos.
@@ -253,4 +263,13 @@ impl Config {
         let Timers { header_timeout: head, idle_timeout: idle, .. } = self.timers;
         Bounds { connections: self.max_connections, head, idle }
     }
+}
+
+/// Returns the part of the agent's environment that a container inherits: as in Mesos, all but the agent's private
+/// variables.
+pub(crate) fn inherited(
+    agent_variables: impl Iterator<Item = (OsString, OsString)>,
+) -> impl Iterator<Item = (OsString, OsString)> {
+    agent_variables
+        .filter(|(name, _)| !PRIVATE_PREFIXES.iter().any(|prefix| name.as_bytes().starts_with(prefix)))
 }

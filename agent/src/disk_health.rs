@@ -22,8 +22,8 @@ use tepui_proto::tepui::agent_link::{DiskFault, VolumeAlert};
 use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, oneshot};
 
+use crate::clock::milliseconds;
 use crate::layout::{Layout, is_disk_full};
-use crate::runtime::milliseconds;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between the probes that failed launches trigger.

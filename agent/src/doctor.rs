@@ -12,7 +12,8 @@ use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 use tepui_proto::resources::Resources;
 
-use crate::containerizer::{CgroupOptions, Cgroups};
+use crate::containerizer::Cgroups;
+use crate::isolation::CgroupOptions;
 use crate::resources;
 use crate::security::STATE_FILE;
 use crate::shim::namespaces;

@@ -7,17 +7,16 @@
 //! `jsonwebtoken` is not used: it has no `ring` backend, so this one HMAC would add either `aws-lc-rs` or the RSA and
 //! elliptic-curve crates to the build.
 
-use std::fmt;
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::{fmt, fs};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
+use crate::error::Error;
 
 const ALGORITHM: &str = "HS256";
 const TOKEN_TYPE: &str = "JWT";

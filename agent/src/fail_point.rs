@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use tepui_agent_core::Input;
 use tepui_proto::tepui::agent_link::{Event, event};
 
-use crate::Error;
+use crate::error::Error;
 
 const VARIABLE: &str = "TEPUI_FAIL_POINT";
 

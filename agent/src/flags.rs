@@ -76,7 +76,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::Secret;
+    use crate::config::Secret;
 
     #[test]
     fn flags_report_the_configuration_without_secrets() {

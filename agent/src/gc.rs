@@ -1,28 +1,26 @@
 //! Sandbox garbage collection: removes the sandboxes of tasks that terminated long ago, and parent directories that
 //! become empty. It never touches the sandbox of a task that the agent still tracks.
 
-mod file_age;
 mod wal_dirs;
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, SystemTime};
+use std::{fs, io, thread};
 
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::file_age::find_age;
 pub(crate) use self::wal_dirs::WalCollector;
+use crate::clock::file_age::{find_age, observe_clock};
 use crate::images::ImageStore;
 use crate::layout::Layout;
-use crate::runtime::{AgentStats, Counter, LoopHandle, container_metrics};
+use crate::loop_handle::LoopHandle;
+use crate::stats::{AgentStats, Counter, container_metrics};
 
 /// Threads per sweep. Removing a directory may wait for the disk, so one thread cannot keep up with a busy agent.
 const SWEEP_THREADS: usize = 4;
@@ -44,7 +42,7 @@ impl GarbageCollector {
     pub(crate) async fn run(self, handle: LoopHandle, stats: Arc<AgentStats>, stop: CancellationToken) {
         let mut start = Instant::now();
         loop {
-            file_age::observe_clock();
+            observe_clock();
 
             // Measure from start to start: a full pause after a long sweep would make the next one even longer.
             tokio::select! {
@@ -171,7 +169,7 @@ pub(crate) fn sweep(
 pub(crate) fn list_sandboxes(layout: &Layout) -> impl Iterator<Item = PathBuf> + use<> {
     let frameworks = entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
     let executors = frameworks.flat_map(|framework| entries(&framework.join("executors")));
-    executors.flat_map(|executor| crate::volumes::subdirs(&executor.join("runs")))
+    executors.flat_map(|executor| crate::layout::subdirs(&executor.join("runs")))
 }
 
 /// Removes a `runs` directory and its executor's directory if they are empty.

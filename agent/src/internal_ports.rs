@@ -10,7 +10,7 @@ use tepui_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::Error;
+use crate::error::Error;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Set for the Spark drivers and executors of every release.

@@ -1,8 +1,7 @@
 //! Isolation settings, which the operator chooses for all containers of an agent. Parses isolator names, which are
 //! those of Mesos.
 
-use crate::Error;
-use crate::containerizer::CgroupOptions;
+use crate::error::Error;
 use crate::shim::confinement::{capability, known_capabilities};
 
 /// Default process limit: enough for any well-behaved program, and far below what a host can handle.
@@ -143,6 +142,15 @@ impl Isolation {
         let more = more.into_iter().filter_map(|(enabled, name)| enabled.then_some(name));
         std::iter::once(mode).chain(more).collect::<Vec<_>>().join(",")
     }
+}
+
+/// Limits that the operator sets for all containers of an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CgroupOptions {
+    /// Enforces a CFS quota: a container never gets more CPU time than it requested, even on an idle host.
+    pub enable_cfs: bool,
+    /// Maximum number of processes and threads per container; 0 means unlimited.
+    pub max_pids: u64,
 }
 
 #[cfg(test)]

@@ -38,8 +38,12 @@ use tepui_agent_core::VolumeName;
 use tepui_std_ext::fs::AtomicWrite;
 use tepui_std_ext::sync::{lock, read_lock, write_lock};
 
-use crate::Error;
+use crate::error::Error;
 
+/// Subdirectory of an executor's sandbox that holds the sandboxes of a task group, by task ID.
+pub(crate) const TASK_SANDBOXES_DIR: &str = "tasks";
+/// Subdirectory of a sandbox that holds the sandboxes of nested containers, as in Mesos.
+pub(crate) const NESTED_SANDBOXES_DIR: &str = "containers";
 /// Format version of everything under `meta`.
 const FORMAT_VERSION: u32 = 1;
 
@@ -266,6 +270,12 @@ pub(crate) fn reset_age(sandbox: &Path) {
 /// Returns whether an error means that the disk is full or the disk quota is exceeded.
 pub(crate) fn is_disk_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns the subdirectories of a directory, excluding symlinks.
+pub(crate) fn subdirs(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 #[cfg(test)]

@@ -1,5 +1,24 @@
 //! The agent server: offers its host's resources, runs tasks, and reports their status to the leading master.
 //!
+//! The layers, from the lowest. A module imports only those listed before it, which `tests/tidy` checks.
+//!
+//! ```text
+//! error, clock/, compression, kernel_files,    helpers, and the paths of the work directory
+//!   fail_point, layout
+//! runtime_dir/, shim/                          the process beside each container, and the files that they share
+//! isolation, config, flags, addresses,         settings, and what follows from them
+//!   internal_ports, resources
+//! disk_health, stats/, loop_handle/            where components report: counters, the event loop's queue
+//! master_addresses, executor_tokens,           identity, and calls to masters
+//!   security/, secrets/
+//! checkpoint/, volumes, images/, fetcher/, gc  what is stored in the work directory
+//! dns/, containerizer/, group_task/            containers
+//! master_link/, runtime/, http/                the event loop around the core, and its sources of input
+//! doctor, server, supervise                    entry points
+//! ```
+//!
+//! Inputs and effects take these paths:
+//!
 //! ```text
 //!   master ◄──► master_link ──┐                       ┌──► checkpoint (journal on disk)
 //!  clients ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► shim (one per task) ──► command
@@ -10,6 +29,7 @@
 
 mod addresses;
 mod checkpoint;
+mod clock;
 mod compression;
 mod config;
 mod containerizer;
@@ -29,6 +49,8 @@ mod internal_ports;
 mod isolation;
 mod kernel_files;
 mod layout;
+mod loop_handle;
+mod master_addresses;
 mod master_link;
 mod resources;
 mod runtime;
@@ -37,23 +59,21 @@ mod secrets;
 mod security;
 mod server;
 mod shim;
+mod stats;
+mod supervise;
 mod volumes;
 
+pub use config::network::NetworkOptions;
+pub use config::pull::PullOptions;
 pub use config::{Config, LogLevelSetter, Secret, Timers};
-pub use containerizer::{CgroupOptions, NetworkOptions, remove_cgroups};
+pub use containerizer::remove_cgroups;
 pub use doctor::{Finding, FindingStatus, WORK_DIR_CHECK, check_exposure, check_host};
 pub use error::Error;
 pub use fail_point::FAIL_POINTS;
 pub use group_task::GroupTask;
 pub use http::route_paths;
-pub use images::PullOptions;
-pub use isolation::{CgroupMode, Isolation};
+pub use isolation::{CgroupMode, CgroupOptions, Isolation};
 pub use server::Server;
-pub use shim::shim_main;
+pub use supervise::shim_main;
 pub use tepui_agent_core::{ReconfigurationError, ReconfigurationPolicy};
 pub use volumes::archive::{verify_volume_archive, write_volume_archive};
-
-/// The version reported to Mesos clients, some of which require a plain dotted number.
-const MESOS_VERSION: &str = "1.11.0";
-/// Tepui's own version.
-const PRODUCT_VERSION: &str = env!("CARGO_PKG_VERSION");

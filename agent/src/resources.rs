@@ -8,7 +8,7 @@ use tepui_proto::resources::{ReservationKind, Resources};
 use tepui_proto::v1;
 use tepui_std_ext::fs::AtomicWrite;
 
-use crate::Error;
+use crate::error::Error;
 use crate::layout::{FOREIGN_DISK_PATH, JOURNAL_PATH, Layout};
 
 /// Default reserve for the host, in MB. A small host keeps half of its total instead.

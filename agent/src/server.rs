@@ -23,24 +23,28 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::checkpoint::{Journal, JournalFile};
-use crate::config::{Config, Timers};
+use crate::config::{Config, PRODUCT_VERSION, Timers};
 use crate::containerizer::{
     self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, Networks, RecoveredContainers,
 };
 use crate::disk_health::DiskMonitor;
 use crate::dns::{DNS_PORT, DnsService, ZoneSource};
+use crate::error::Error;
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
 use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full};
-use crate::master_link::{MasterLink, load_known_hosts, merge_addresses};
-use crate::runtime::{AgentStats, EventLoop, EventLoopParts, FileRuntime, LoopHandle, LoopReceivers};
+use crate::loop_handle::{LoopHandle, LoopReceivers};
+use crate::master_addresses::merge_addresses;
+use crate::master_link::{MasterLink, load_known_hosts};
+use crate::runtime::{EventLoop, EventLoopParts, FileRuntime};
 use crate::secrets::SecretResolver;
 use crate::security::Security;
 use crate::shim::namespaces;
-use crate::{Error, PRODUCT_VERSION, addresses, fail_point, flags, gc, http, resources, volumes};
+use crate::stats::AgentStats;
+use crate::{addresses, fail_point, flags, gc, http, resources, volumes};
 
 /// A running agent.
 pub struct Server {
@@ -631,7 +635,7 @@ fn core_config(
     info: v1::AgentInfo,
     version: String,
 ) -> tepui_agent_core::Config {
-    use crate::runtime::milliseconds;
+    use crate::clock::milliseconds;
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
 

@@ -9,11 +9,10 @@ pub(crate) mod archive;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat, readlinkat, renameat};
@@ -25,7 +24,7 @@ use tepui_proto::v1::Resource;
 use tepui_std_ext::fs::{parent_dir, sync_dir, sync_parent_dir};
 
 use self::archive::{Destination, OwnerCheck};
-use crate::layout::Layout;
+use crate::layout::{Layout, subdirs};
 use crate::security::{parent_dirs, sandboxes};
 
 /// Creates a volume's directory durably, if it does not exist.
@@ -204,12 +203,6 @@ pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
             }
         }
     }
-}
-
-/// Returns the subdirectories of a directory, excluding symlinks.
-pub(crate) fn subdirs(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 /// Deletes the contents of the trash. Blocking, possibly for a long time.

@@ -23,7 +23,7 @@ use tepui_agent_core::checkpoint::{DecodeError, FORMAT as RECORD_FORMAT, Record,
 use tepui_std_ext::fs::{AtomicWrite, Durability, sync_parent_dir};
 
 use self::mirror::Mirror;
-use crate::Error;
+use crate::error::Error;
 use crate::layout::is_disk_full;
 
 const MAGIC: &[u8; 8] = b"tepuiagt";

@@ -2,13 +2,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use std::os::unix::process::ExitStatusExt;
 use tepui_agent_core::{CheckKind, CheckResult};
 use tepui_proto::v1;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
@@ -21,7 +21,7 @@ use super::launch::launcher::command_line;
 use super::network::namespace;
 use super::own_addresses::{ADDRESS_VARIABLES, OwnAddresses};
 use super::pidfd::PidFd;
-use crate::Error;
+use crate::error::Error;
 use crate::runtime_dir::init_progress::InitProgress;
 use crate::shim::enter::EnterRequest;
 

@@ -11,10 +11,10 @@ use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 use super::isolators::ROOTFS_DIR;
 use super::monitor::disk;
 use crate::layout::reset_age;
-use crate::runtime::container_metrics::DESTROY_ERRORS;
 use crate::runtime_dir::nested::{child_dirs, with_descendants};
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::{kill_cgroup, processes};
+use crate::stats::container_metrics::DESTROY_ERRORS;
 
 /// Poll interval for a container whose shim is not a child of this agent.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -30,20 +30,19 @@ use super::pidfd::PidFd;
 use super::recovery::AdoptedContainer;
 use super::running::RunningContainer;
 use super::{Cgroups, checks, cleanup};
-use crate::Error;
 use crate::config::Timers;
 use crate::disk_health::DiskHealth;
-use crate::fail_point;
+use crate::error::Error;
 use crate::fetcher::Fetcher;
 use crate::images::ImageStore;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
-use crate::runtime::LoopHandle;
+use crate::loop_handle::LoopHandle;
 use crate::runtime_dir::records::{self, KillRecord, StartRecord};
 use crate::secrets::SecretResolver;
 use crate::security::Security;
 use crate::shim::processes;
-use crate::volumes;
+use crate::{fail_point, volumes};
 
 /// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
 /// cleaned up concurrently, because cleanup falls behind with fewer.

@@ -40,11 +40,11 @@ use crate::fetcher::artifacts::ArtifactResolver;
 use crate::images::{Image, ImageRequest, ImageStore};
 use crate::runtime_dir::nested::child_dirs;
 use crate::runtime_dir::records;
+use crate::runtime_dir::secrets::ResolvedSecrets;
 use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
-use crate::secrets::{self, store::ResolvedSecrets};
+use crate::secrets;
 use crate::security::sandboxes;
-use crate::shim::namespaces;
-use crate::shim::processes;
+use crate::shim::{namespaces, processes};
 
 /// Time that a session has to exit by itself after its output has ended.
 const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(1);

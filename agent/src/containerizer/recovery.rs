@@ -2,11 +2,10 @@
 //! one that is not already running can never start.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
@@ -16,7 +15,7 @@ use tepui_std_ext::fs::AtomicWrite;
 use super::cleanup::{self, exit_of};
 use super::launch::request::ContainerOwner;
 use super::network::record::{NetworkRecord, network_dir};
-use crate::Error;
+use crate::error::Error;
 use crate::layout::{Layout, is_disk_full};
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::processes;

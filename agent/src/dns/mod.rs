@@ -26,4 +26,4 @@ pub(crate) use host_config::{NSSWITCH_CONF, RESOLV_CONF, ResolvConf};
 pub(crate) use listener::{CONTAINER_ADDRESS, DNS_PORT, DnsError, DnsSockets, check_host};
 pub(crate) use replica::ZoneSource;
 pub(crate) use service::DnsService;
-pub(crate) use standby::{STANDBY_COMMAND, run_standby};
+pub(crate) use standby::{BindInContainer, STANDBY_COMMAND, run_standby};

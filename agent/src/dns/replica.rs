@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::zone::Zone;
-use crate::Secret;
+use crate::config::Secret;
 use crate::error::format_error_chain;
 use crate::security::Security;
 

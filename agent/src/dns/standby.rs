@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use nix::sys::signal::Signal;
 use nix::unistd::Uid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +29,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::{DnsService, DnsSockets, replica};
-use crate::containerizer::{bind_container_dns, inherited};
+use crate::config::inherited;
 use crate::layout::Layout;
 use crate::runtime_dir::records::{self, StartRecord};
 use crate::shim::processes;
@@ -44,6 +44,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Binds the DNS sockets in the network of the container with this runtime directory, if it needs its own.
+pub(crate) type BindInContainer = fn(&Path) -> LocalBoxFuture<'_, io::Result<Option<DnsSockets>>>;
 
 /// What the agent needs to start its standby.
 pub(super) struct StandbyLauncher {
@@ -121,27 +124,27 @@ pub(super) fn retire(standby: StartRecord) {
 }
 
 /// Runs the helper process.
-pub(crate) fn run_standby(work_dir: PathBuf) -> io::Result<()> {
+pub(crate) fn run_standby(work_dir: PathBuf, bind: BindInContainer) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(stand_by(&Layout::at(work_dir))))
+    runtime.block_on(Box::pin(stand_by(&Layout::at(work_dir), bind)))
 }
 
-async fn stand_by(layout: &Layout) -> io::Result<()> {
+async fn stand_by(layout: &Layout, bind: BindInContainer) -> io::Result<()> {
     let mut heartbeats = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     loop {
         match timeout(HEARTBEAT_TIMEOUT, heartbeats.read_u8()).await {
             Ok(Ok(_)) => {}
-            Ok(Err(_closed)) => return Box::pin(serve(layout)).await,
+            Ok(Err(_closed)) => return Box::pin(serve(layout, bind)).await,
             Err(_overdue) => tokio::select! {
                 biased;
                 _resumed = heartbeats.read_u8() => {}
-                _idle = Box::pin(serve(layout)) => {}
+                _idle = Box::pin(serve(layout, bind)) => {}
             },
         }
     }
 }
 
-async fn serve(layout: &Layout) -> io::Result<()> {
+async fn serve(layout: &Layout, bind: BindInContainer) -> io::Result<()> {
     let sockets = DnsSockets::inherit(io::stdout().as_fd().try_clone_to_owned()?.into());
     let agent_ip = std::env::var(AGENT_IP_VARIABLE).ok().and_then(|text| text.parse().ok());
     let service = DnsService::new(
@@ -151,7 +154,7 @@ async fn serve(layout: &Layout) -> io::Result<()> {
     );
 
     let entries = fs::read_dir(layout.containers())?.flatten();
-    let containers = join_all(entries.map(|entry| serve_container(&service, entry.path())));
+    let containers = join_all(entries.map(|entry| serve_container(&service, entry.path(), bind)));
     let host = async {
         tokio::join!(serve_sockets(&service, sockets), follow_file(&service, layout.dns_zone()));
     };
@@ -172,7 +175,7 @@ async fn serve_sockets(service: &Arc<DnsService>, sockets: Option<DnsSockets>) {
 }
 
 /// Returns when the container has exited, and serves its own network until then.
-async fn serve_container(service: &Arc<DnsService>, dir: PathBuf) {
+async fn serve_container(service: &Arc<DnsService>, dir: PathBuf, bind: BindInContainer) {
     let Ok(Some(shim)) = records::read_started(&dir) else { return };
     let exited = async {
         while processes::is_alive(shim) {
@@ -182,7 +185,7 @@ async fn serve_container(service: &Arc<DnsService>, dir: PathBuf) {
 
     let serving = async {
         loop {
-            match bind_container_dns(&dir).await {
+            match bind(&dir).await {
                 Ok(sockets) => serve_sockets(service, sockets).await,
                 // A stopping agent may still have the port.
                 Err(_) => sleep(POLL_INTERVAL).await,

@@ -8,8 +8,8 @@ use tepui_http::auth::ARTIFACT_TOKEN_PATH;
 use tepui_proto::artifact::ArtifactId;
 use tokio::sync::watch;
 
-use crate::Secret;
-use crate::master_link::merge_addresses;
+use crate::config::Secret;
+use crate::master_addresses::merge_addresses;
 use crate::security::{Security, SecurityError};
 use crate::shim::fetch::ArtifactSource;
 

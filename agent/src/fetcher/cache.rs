@@ -4,15 +4,14 @@
 //! another. The cache is emptied when the agent starts.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fs, io};
 
 use tepui_std_ext::sync::lock;
 use tokio::sync::watch;
 
-use crate::runtime::container_metrics::{FETCHER_CACHE_TOTAL_BYTES, FETCHER_CACHE_USED_BYTES};
+use crate::stats::container_metrics::{FETCHER_CACHE_TOTAL_BYTES, FETCHER_CACHE_USED_BYTES};
 
 /// UID and URI.
 type CacheKey = (u32, String);

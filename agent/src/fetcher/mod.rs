@@ -23,10 +23,10 @@ use tokio::process::Command;
 
 use self::artifacts::ArtifactResolver;
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
-use crate::runtime::container_metrics::{FETCHES_FAILED, FETCHES_SUCCEEDED};
 use crate::runtime_dir::spec::{Confinement, ContainerSpec};
 use crate::security::SecurityError;
 use crate::shim::fetch::{EXIT_TOO_LARGE, FetchItem, FetchJob};
+use crate::stats::container_metrics::{FETCHES_FAILED, FETCHES_SUCCEEDED};
 
 /// Maximum length of the error message read from the fetch helper.
 const MAX_REASON_BYTES: u64 = 4096;
@@ -129,7 +129,7 @@ impl Fetcher {
             if let (Some(resolver), Some(source), Some(sha256)) =
                 (&self.artifacts, &mut item.artifact, &item.sha256)
             {
-                Box::pin(crate::master_link::prefer_reachable(&mut source.masters)).await;
+                Box::pin(crate::master_addresses::prefer_reachable(&mut source.masters)).await;
                 Box::pin(resolver.authorize(source, sha256, self.stall_timeout)).await?;
             }
 

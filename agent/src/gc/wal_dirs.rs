@@ -18,8 +18,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::{entries, last_modified, remove};
-use crate::Secret;
-use crate::runtime::LoopHandle;
+use crate::config::Secret;
+use crate::loop_handle::LoopHandle;
 use crate::security::Security;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

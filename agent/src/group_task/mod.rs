@@ -9,12 +9,11 @@ mod container;
 mod process;
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
+use std::{fs, io};
 
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
@@ -31,14 +30,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use v1::TaskState as State;
 use v1::task_status::Reason;
-use v1::volume::source::{SandboxPath, Type as SourceType, sandbox_path::Type as PathType};
+use v1::volume::source::sandbox_path::Type as PathType;
+use v1::volume::source::{SandboxPath, Type as SourceType};
 
 use self::container::{CallError, ContainerClient, LaunchedContainer};
 use self::process::ShimProcess;
 use crate::containerizer::{
-    Checker, NESTED_SANDBOXES_DIR, ShimError, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
+    Checker, ShimError, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
 };
 use crate::fetcher::{FetchError, Fetcher};
+use crate::layout::{NESTED_SANDBOXES_DIR, TASK_SANDBOXES_DIR};
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{Confinement, ContainerSpec, StdioMode};
 use crate::security::sandboxes;
@@ -102,7 +103,7 @@ struct RunningTask {
 
 impl GroupTask {
     /// Subdirectory of the executor's sandbox that holds the task sandboxes, by task ID.
-    pub const SANDBOXES_DIR: &str = "tasks";
+    pub const SANDBOXES_DIR: &str = TASK_SANDBOXES_DIR;
     /// Subdirectory of the executor's sandbox that holds the runtime directories, by container ID.
     pub const RUNTIME_DIR: &str = ".tepui";
 

@@ -17,7 +17,7 @@ use super::snapshot::legacy_json::{
 };
 use super::snapshot::{AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot, TaskStage};
 use super::{AppState, json};
-use crate::{MESOS_VERSION, PRODUCT_VERSION};
+use crate::config::{MESOS_VERSION, PRODUCT_VERSION};
 
 pub(super) fn version(app: &AppState, query: &Query) -> Response {
     json(&version_fields(app), query)

@@ -12,7 +12,7 @@ use tepui_std_ext::sync::lock;
 use tokio::task::JoinHandle;
 
 use super::AppState;
-use crate::LogLevelSetter;
+use crate::config::LogLevelSetter;
 
 /// The current log level and the task that reverts it.
 pub(crate) struct LogLevelControl {

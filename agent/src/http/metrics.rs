@@ -14,7 +14,7 @@ use tepui_proto::v1;
 use super::query::Query;
 use super::snapshot::{self, AgentSnapshot, ExecutorPhase, scalar_sum};
 use super::{AppState, error, json};
-use crate::runtime::{Counter, container_metrics};
+use crate::stats::{Counter, container_metrics};
 
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 

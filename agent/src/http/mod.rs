@@ -49,17 +49,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::body_reader::BodyReader;
+pub(crate) use self::listener::serve;
 use self::logging::LogLevelControl;
 use self::route::Route;
-use crate::LogLevelSetter;
+pub use self::route::route_paths;
+use crate::config::LogLevelSetter;
 use crate::containerizer::{NestedContainers, UsageSampler};
 use crate::layout::Layout;
+use crate::loop_handle::LoopHandle;
 use crate::master_link::PADDING_HEADER;
-use crate::runtime::{AgentStats, LoopHandle};
 use crate::security::Security;
-
-pub(crate) use self::listener::serve;
-pub use self::route::route_paths;
+use crate::stats::AgentStats;
 
 /// Shared state of the handlers.
 #[derive(Clone)]

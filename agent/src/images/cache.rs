@@ -314,7 +314,7 @@ fn list(dir: &Path) -> Vec<Entry> {
         } else {
             read_size(&path)
         };
-        let age = metadata.modified().map(crate::gc::find_age).unwrap_or_default();
+        let age = metadata.modified().map(crate::clock::file_age::find_age).unwrap_or_default();
         entries.push(Entry { path, age, size_bytes });
     }
 

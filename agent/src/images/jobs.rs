@@ -20,8 +20,10 @@ use tokio_util::task::TaskTracker;
 
 use super::cache::ImageCache;
 use super::helper::{HelperEvent, HelperRequest, Job, JobResult};
-use super::{PullOptions, run_blocking};
-use crate::runtime::{LoopHandle, container_metrics};
+use super::run_blocking;
+use crate::config::pull::PullOptions;
+use crate::loop_handle::LoopHandle;
+use crate::stats::container_metrics;
 
 const MAX_CONCURRENT_RESOLVES: usize = 16;
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::pull::DEFAULT_MAX_IMAGE_BYTES;
 use tree::TreeWriter;
 
 /// Average unused part of a file's last block.
@@ -29,7 +30,7 @@ pub(super) struct UnpackLimits {
 
 impl Default for UnpackLimits {
     fn default() -> Self {
-        Self { max_bytes: 32 << 30, max_entries: 2_000_000 }
+        Self { max_bytes: DEFAULT_MAX_IMAGE_BYTES, max_entries: 2_000_000 }
     }
 }
 

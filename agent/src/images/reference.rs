@@ -6,7 +6,8 @@ use std::net::Ipv6Addr;
 use ring::digest::{Algorithm, SHA256, SHA512};
 use serde::{Deserialize, Serialize};
 
-pub(super) const DOCKER_HUB: &str = "docker.io";
+use crate::config::pull::DOCKER_HUB;
+
 const MAX_NAME_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
 

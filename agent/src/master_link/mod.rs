@@ -8,7 +8,6 @@
 //! reachable, the agent waits for one to become leader; otherwise it tries all of them in turn. The core decides
 //! whether to stay with a master, and leaves by closing the call queue.
 
-mod candidates;
 mod checks;
 mod detector;
 mod error;
@@ -24,18 +23,18 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::candidates::MasterCandidates;
-pub(crate) use self::candidates::{address_of, prefer_reachable};
 pub(crate) use self::checks::PADDING_HEADER;
 use self::checks::{CheckSignals, LinkChecks};
 use self::detector::{Leader, LeaderDetector, LeaderView};
 pub(crate) use self::known_hosts::load_known_hosts;
 use self::session::{Session, SessionOutcome};
-use crate::config::{Config, Timers};
+use crate::config::{Config, Secret, Timers};
+use crate::error::Error;
 use crate::layout::KNOWN_HOSTS_PATH;
-use crate::runtime::{AgentStats, LoopHandle};
+use crate::loop_handle::LoopHandle;
+use crate::master_addresses::{MasterCandidates, merge_addresses};
 use crate::security::Security;
-use crate::{Error, Secret};
+use crate::stats::AgentStats;
 
 /// Retry interval while masters are reachable but none is the leader.
 const LEADERLESS_RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -253,17 +252,6 @@ async fn wait_before_retry(view: &mut watch::Receiver<LeaderView>, seen_epoch: u
 
 fn jitter(max: Duration) -> Duration {
     rand::rng().random_range(Duration::ZERO..=max)
-}
-
-/// Merges the address lists. Reported addresses come first; the configured ones help if those are stale.
-pub(crate) fn merge_addresses(configured: &[String], reported: &[String]) -> Vec<String> {
-    let mut all: Vec<String> = Vec::new();
-    for address in reported.iter().chain(configured) {
-        if !all.contains(address) {
-            all.push(address.clone());
-        }
-    }
-    all
 }
 
 #[cfg(test)]

@@ -9,23 +9,22 @@ use prost::Message;
 use reqwest::header::{CONTENT_TYPE, LOCATION};
 use reqwest::{Method, Response, StatusCode};
 use tepui_http::join::{POLICY_HEADER, USER_SUPPORT_HEADER};
-use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{Call, Event, call};
-use tepui_proto::wire;
+use tepui_proto::{MediaType, wire};
 use tepui_std_ext::clock::{
     PROPOSED_TIME_HEADER, RoundTrip, SKEW_HEADER, TIME_HEADER, reported_skew_ms, uptime_ms,
 };
 use tokio::sync::{mpsc, watch};
 
-use super::candidates::{MasterCandidates, address_of};
 use super::checks::CheckSignals;
 use super::detector::{Leader, LeaderView};
 use super::error::LinkError;
-use crate::Secret;
-use crate::config::Timers;
-use crate::runtime::{AgentStats, LinkEvent, LoopHandle, OutgoingCall};
+use crate::config::{Secret, Timers};
+use crate::loop_handle::{LinkEvent, LoopHandle, OutgoingCall};
+use crate::master_addresses::{MasterCandidates, address_of};
 use crate::security::{Security, SecurityError};
+use crate::stats::AgentStats;
 
 const PATH: &str = "/tepui/v1/agent";
 const STREAM_ID_HEADER: &str = "tepui-agent-stream-id";

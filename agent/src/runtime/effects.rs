@@ -5,10 +5,10 @@ use tepui_proto::tepui::agent_link::Call;
 use tokio::sync::mpsc::error::TrySendError;
 
 use super::EventLoop;
-use super::handle::OutgoingCall;
-use super::stats::Counter;
 use crate::containerizer::ContainerOwner;
 use crate::fail_point;
+use crate::loop_handle::OutgoingCall;
+use crate::stats::Counter;
 
 /// Minimum budget that a framework message takes, so that the number of queued messages is bounded too.
 const MIN_MESSAGE_KIB: usize = 64;

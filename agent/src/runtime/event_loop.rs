@@ -9,15 +9,15 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::ExecutorStreams;
-use super::clock::Clock;
-use super::handle::{LinkEvent, LoopMessage, OutgoingCall};
 use super::logger::EventLogger;
-use super::stats::AgentStats;
-use crate::Error;
 use crate::checkpoint::Journal;
+use crate::clock::Clock;
 use crate::containerizer::Containerizer;
+use crate::error::Error;
 use crate::fail_point;
+use crate::loop_handle::executor_streams::ExecutorStreams;
+use crate::loop_handle::{LinkEvent, LoopMessage, OutgoingCall};
+use crate::stats::AgentStats;
 
 /// Memory budget for executor messages that are queued for the master.
 const MESSAGE_BUDGET_KIB: usize = 64 << 10;

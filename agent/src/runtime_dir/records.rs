@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tepui_std_ext::fs::{AtomicWrite, Durability, ExistingTemp};
 
+use super::secrets;
 use super::spec::ContainerSpec;
-use crate::secrets;
 
 const FORMAT_VERSION: u32 = 1;
 
@@ -239,7 +239,7 @@ pub(crate) fn write_exit(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
 /// Like `write_exit`, for a caller that has the lock file open. Writes the record into the space reserved there, then
 /// hard-links the file as `exit`.
 pub(crate) fn write_reserved_exit(dir: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
-    secrets::store::remove(dir);
+    secrets::remove(dir);
 
     let mut bytes = encode(Some(dir), exit)?;
     // Overwrite anything left by a writer that died before linking. Trailing spaces are ignored by the parser.
@@ -281,7 +281,7 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
 /// # Errors
 /// Any I/O error, except that the spec does not exist.
 pub(crate) fn remove_spec(dir: &Path) -> io::Result<()> {
-    secrets::store::remove(dir);
+    secrets::remove(dir);
     ignore_not_found(fs::remove_file(dir.join(SPEC)))
 }
 

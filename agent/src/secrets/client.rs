@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use super::SecretError;
-use crate::master_link::{merge_addresses, prefer_reachable};
+use crate::master_addresses::{merge_addresses, prefer_reachable};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(45);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

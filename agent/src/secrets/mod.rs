@@ -12,7 +12,6 @@
 
 mod client;
 mod refresher;
-pub(crate) mod store;
 
 use std::ffi::OsStr;
 use std::io;
@@ -24,8 +23,8 @@ use tepui_proto::v1;
 use v1::environment::{Variable, variable};
 
 pub(crate) use self::client::SecretResolver;
-use self::store::ResolvedSecrets;
 use crate::runtime_dir::records;
+use crate::runtime_dir::secrets::ResolvedSecrets;
 
 /// Why the secrets of a container were not resolved. No message contains a value.
 #[derive(Debug, thiserror::Error)]

@@ -4,18 +4,17 @@
 //! A file keeps its value if the secret is deleted, or while no master responds.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use tepui_http::secrets::ReleaseRequest;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::client::SecretPoller;
-use super::store::{self, RefreshableFile};
 use super::{SecretError, SecretResolver, read_owner};
+use crate::runtime_dir::secrets::{self, RefreshableFile};
 
 /// The pauses between two rounds and after each request. The second bounds this agent's rate of requests.
 const ROUND_DELAY: Duration = Duration::from_secs(5);
@@ -88,7 +87,7 @@ async fn update(request: &ReleaseRequest, file: RefreshableFile, value: Vec<u8>)
 fn list_files(containers: &Path) -> Vec<(ReleaseRequest, RefreshableFile)> {
     let mut files = Vec::new();
     for dir in fs::read_dir(containers).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        for file in store::list_refreshable(&dir) {
+        for file in secrets::list_refreshable(&dir) {
             let Ok([agent_id, framework_id, executor_id]) = read_owner(&dir) else { continue };
             let names = vec![file.secret.clone()];
             files.push((ReleaseRequest { agent_id, framework_id, executor_id, names }, file));

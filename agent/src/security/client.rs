@@ -9,9 +9,9 @@ use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, Tls, TlsError};
 
 use super::Security;
-use crate::Secret;
+use crate::config::Secret;
 use crate::error::format_error_chain;
-use crate::master_link::{address_of, merge_addresses};
+use crate::master_addresses::{address_of, merge_addresses};
 
 const SECRET_HEADER: &str = "tepui-cluster-secret";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

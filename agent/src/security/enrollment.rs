@@ -17,7 +17,7 @@ use super::client::send;
 use super::state::HostIdentity;
 use super::{MasterClient, Security, SecurityError, sandboxes};
 use crate::layout::Layout;
-use crate::runtime::LoopHandle;
+use crate::loop_handle::LoopHandle;
 
 /// The key of a join in progress. Repeating the join with it does not use the token again.
 const JOIN_KEY_FILE: &str = "security/join.key";

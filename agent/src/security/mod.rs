@@ -25,10 +25,10 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::client::{MasterClient, SecurityError};
 pub(crate) use self::state::STATE_FILE;
 use self::state::StoredState;
-use crate::containerizer::inherited;
+use crate::config::{Config, inherited};
+use crate::error::Error;
 use crate::executor_tokens::TokenSigner;
 use crate::shim::namespaces;
-use crate::{Config, Error};
 
 /// Variable that gives tasks the cluster's CAs.
 pub(crate) const CA_VARIABLE: &str = "TEPUI_CA_CERT";

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::sandboxes::{PRIVATE_MODE, TRAVERSABLE_MODE, is_owned_by_root, make_private, set_mode};
-use crate::volumes::subdirs;
+use crate::layout::subdirs;
 
 const OPEN_MODE: u32 = 0o755;
 /// No volume has this name, because an ID cannot contain a backslash.

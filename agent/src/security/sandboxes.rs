@@ -10,10 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
-use crate::GroupTask;
-use crate::containerizer::NESTED_SANDBOXES_DIR;
-use crate::layout::Layout;
-use crate::volumes::subdirs;
+use crate::layout::{Layout, NESTED_SANDBOXES_DIR, TASK_SANDBOXES_DIR, subdirs};
 
 pub(super) const PRIVATE_MODE: u32 = 0o700;
 pub(super) const TRAVERSABLE_MODE: u32 = 0o711;
@@ -71,7 +68,7 @@ fn restrict(sandbox: &Path) -> io::Result<()> {
     }
 
     // Root in a confined container can replace these with symlinks to the host.
-    let parents = [GroupTask::SANDBOXES_DIR, NESTED_SANDBOXES_DIR].map(|name| open_dir(&sandbox.join(name)));
+    let parents = [TASK_SANDBOXES_DIR, NESTED_SANDBOXES_DIR].map(|name| open_dir(&sandbox.join(name)));
     let list = |parent: &File| subdirs(Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())));
     let children: Vec<PathBuf> = parents.iter().flatten().flat_map(list).collect();
     for child in children.iter().filter(|child| !is_private(child)) {

@@ -8,7 +8,7 @@ use tepui_http::join::Policy;
 use tepui_tls::{CertificateInfo, Mode};
 
 use super::SecurityError;
-use crate::Error;
+use crate::error::Error;
 
 /// Path in the work directory. A master's file has the same path and the same `mode` key.
 pub(crate) const STATE_FILE: &str = "security/state.json";

@@ -26,7 +26,7 @@ pub(crate) struct EnterRequest {
 }
 
 /// Execs the command. Returns an exit code only if that fails.
-pub(super) fn run(dir: &Path) -> i32 {
+pub(crate) fn run(dir: &Path) -> i32 {
     let Err(error) = enter(dir);
     let _ignored = writeln!(io::stderr(), "failed to enter the container: {error}");
     HELPER_FAILED
@@ -34,7 +34,7 @@ pub(super) fn run(dir: &Path) -> i32 {
 
 fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
     let mut spec = records::read_spec(dir)?;
-    crate::secrets::store::expose(dir, &mut spec)?;
+    crate::runtime_dir::secrets::expose(dir, &mut spec)?;
     super::setup::take(&mut spec)?;
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text)?;

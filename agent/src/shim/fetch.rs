@@ -130,7 +130,7 @@ enum ItemError {
     Unpack(io::Error),
 }
 
-pub(super) fn run() -> i32 {
+pub(crate) fn run() -> i32 {
     match run_job() {
         Ok(()) => 0,
         Err(error) => {

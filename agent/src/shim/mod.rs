@@ -21,7 +21,7 @@ pub(crate) mod namespaces;
 mod oom;
 pub(crate) mod processes;
 pub(crate) mod reuse;
-mod run;
+pub(crate) mod run;
 mod script;
 mod seccomp;
 mod setup;
@@ -32,26 +32,4 @@ mod vfork;
 mod working_dir;
 pub(crate) mod zygote;
 
-use std::ffi::OsString;
-use std::path::PathBuf;
-
 pub(crate) use run::kill_cgroup;
-
-/// Runs the shim for the container whose runtime directory is the only argument, or one of the helper processes:
-/// `fetch`, `pull`, `nursery` (the zygote), `dns <dir>` and `enter <dir>`. Returns the process' exit code.
-///
-/// The binary calls this, and nothing else, for its hidden subcommand `supervise`.
-pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
-    let mut arguments = arguments.into_iter();
-    match (arguments.next(), arguments.next()) {
-        (Some(fetch), None) if fetch == "fetch" => fetch::run(),
-        (Some(pull), None) if pull == "pull" => crate::images::run_helper(),
-        (Some(name), None) if name == zygote::NAME => zygote::run(),
-        (Some(enter), Some(dir)) if enter == "enter" => enter::run(&PathBuf::from(dir)),
-        (Some(name), Some(dir)) if name == crate::dns::STANDBY_COMMAND => {
-            crate::dns::run_standby(dir.into()).map_or(run::FAILED, |()| 0)
-        }
-        (Some(dir), None) => std::path::absolute(dir).map_or(run::FAILED, |dir| run::run(&dir, None)),
-        _ => run::USAGE,
-    }
-}

@@ -30,8 +30,8 @@ use crate::runtime_dir::spec::ContainerSpec;
 
 /// Exit codes of the shim itself. They are only for debugging; the agent reads the exit record.
 const OK: i32 = 0;
-pub(super) const FAILED: i32 = 1;
-pub(super) const USAGE: i32 = 2;
+pub(crate) const FAILED: i32 = 1;
+pub(crate) const USAGE: i32 = 2;
 const ALREADY_CLAIMED: i32 = 3;
 
 /// Maximum characters per status line. Each takes up to four bytes, and a pipe write is atomic up to 4,096 bytes.
@@ -51,7 +51,7 @@ const PARENT_WATCH_STACK_BYTES: usize = 128 << 10;
 
 /// Runs the shim and returns its exit code. `dir` must be absolute, because the working directory changes. `id` is
 /// the zygote's request ID; without one, the shim has its own pipe to the agent.
-pub(super) fn run(dir: &Path, id: Option<u64>) -> i32 {
+pub(crate) fn run(dir: &Path, id: Option<u64>) -> i32 {
     let mut dir = dir.to_owned();
     let mut state = None;
     let mut listener = None;
@@ -158,8 +158,8 @@ fn run_command(
     id: Option<u64>,
     state: &mut Option<ShimState>,
 ) -> io::Result<(ExitRecord, bool)> {
-    let secret_names = crate::secrets::store::list_variables(&spec);
-    let secret_links = crate::secrets::store::expose(dir, &mut spec)?;
+    let secret_names = crate::runtime_dir::secrets::list_variables(&spec);
+    let secret_links = crate::runtime_dir::secrets::expose(dir, &mut spec)?;
     let task_setup = setup::take(&mut spec)?;
     // Before the `started` record, after which an agent may ask for the progress.
     let init = InitRunner::new(dir, &spec, &task_setup)?;

@@ -43,7 +43,7 @@ pub(crate) const PING: &[u8] = b"\n";
 pub(crate) const PONG: &str = "present";
 
 /// Forks shims until the agent exits. Returns the zygote's exit code; a forked shim exits without returning.
-pub(super) fn run() -> i32 {
+pub(crate) fn run() -> i32 {
     match serve() {
         Ok(Some(ForkRequest { id, dir })) => exit_immediately(run::run(&dir, Some(id))),
         Ok(None) => 0,

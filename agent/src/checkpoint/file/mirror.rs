@@ -15,7 +15,7 @@ use super::{
     FORMAT_VERSION, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, encode_frame, is_torn, read_u32, replay,
     verified_payload,
 };
-use crate::Error;
+use crate::error::Error;
 
 /// A mirror that could not be written is tried again after this many batches.
 const RETRY_BATCHES: u32 = 256;

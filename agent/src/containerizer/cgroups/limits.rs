@@ -1,13 +1,13 @@
 //! Writes CPU, memory and PID limits to cgroup control files. Defines the units, the minimum values, and how each
 //! cgroup version expresses "no limit".
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use tepui_agent_core::{ResourceLimits, UNLIMITED};
 
 use super::hierarchy::CgroupVersion;
+use crate::isolation::CgroupOptions;
 use crate::kernel_files::read_number;
 
 /// Minimum memory limit, as in Mesos. A program does not even start with less.
@@ -20,15 +20,6 @@ const MIN_SHARES: u64 = 2;
 const MAX_SHARES: u64 = 262_144;
 const PERIOD_US: u64 = 100_000;
 const MIN_QUOTA_US: u64 = 1_000;
-
-/// Limits that the operator sets for all containers of an agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CgroupOptions {
-    /// Enforces a CFS quota: a container never gets more CPU time than it requested, even on an idle host.
-    pub enable_cfs: bool,
-    /// Maximum number of processes and threads per container; 0 means unlimited.
-    pub max_pids: u64,
-}
 
 /// Sets the CPU weight, and the quota if there is one. A new cgroup has no quota, and writing that explicitly would
 /// stall the whole host.

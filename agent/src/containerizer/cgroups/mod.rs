@@ -20,22 +20,20 @@ mod statistics;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fs, io};
 
 use sha2::{Digest, Sha256};
 use tepui_agent_core::ResourceLimits;
 
-use hierarchy::{CgroupVersion, Hierarchies, Hierarchy};
-pub use limits::CgroupOptions;
-pub(crate) use nested::remove_nested;
-pub(crate) use statistics::read_statistics;
-
+use crate::isolation::CgroupOptions;
 use crate::kernel_files::read_number;
 use crate::runtime_dir::spec::{CgroupPaths, MemoryCgroup};
+use hierarchy::{CgroupVersion, Hierarchies, Hierarchy};
+pub(crate) use nested::remove_nested;
+pub(crate) use statistics::read_statistics;
 
 /// Name of the parent of all cgroups that agents create.
 const ROOT: &str = "tepui";

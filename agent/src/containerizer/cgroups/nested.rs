@@ -9,9 +9,8 @@
 //!                            limited children
 //! ```
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use tepui_agent_core::ResourceLimits;
 
@@ -138,7 +137,7 @@ pub(super) fn list_children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + us
 mod tests {
     use super::super::hierarchy::Hierarchies;
     use super::*;
-    use crate::containerizer::CgroupOptions;
+    use crate::isolation::CgroupOptions;
 
     /// Deletes all regular files. In a real cgroup file system, control files do not prevent `rmdir`.
     fn remove_files(dir: &Path) {

@@ -14,20 +14,20 @@ mod volumes;
 use std::io;
 use std::sync::Arc;
 
-pub(super) use filesystem::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
-pub(super) use image_user::ImageAccounts;
-pub(super) use privileges::{image_user, limit_capabilities};
-pub(crate) use privileges::{look_up_user, rlimits};
 use tepui_agent_core::ResourceLimits;
 
 use super::cgroups::Cgroups;
-use crate::Error;
 use crate::containerizer::launch::request::LaunchRequest;
+use crate::error::Error;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::runtime_dir::spec::ContainerSpec;
 use crate::security::Security;
 use crate::shim::namespaces;
+pub(super) use filesystem::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
+pub(super) use image_user::ImageAccounts;
+pub(super) use privileges::{image_user, limit_capabilities};
+pub(crate) use privileges::{look_up_user, rlimits};
 
 /// One kind of confinement.
 pub(crate) trait Isolator: Send + Sync {

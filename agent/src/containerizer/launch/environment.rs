@@ -1,8 +1,6 @@
 //! Environment variables of a command or executor: those that Mesos defines, Tepui's own, and those inherited from the
 //! agent.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use tepui_proto::{duration, v1};
@@ -20,18 +18,6 @@ const MAX_SUBSCRIPTION_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Variable that holds an executor's authentication token. It must not be passed to any other process.
 pub(crate) const TOKEN_VARIABLE: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
-
-/// Prefixes of variables that containers do not inherit: the agent's settings and the operator's secret.
-const PRIVATE_PREFIXES: [&[u8]; 3] = [b"LIBPROCESS_", b"MESOS_", b"TEPUI_"];
-
-/// Returns the part of the agent's environment that a container inherits: as in Mesos, all but the agent's private
-/// variables.
-pub(crate) fn inherited(
-    agent_variables: impl Iterator<Item = (OsString, OsString)>,
-) -> impl Iterator<Item = (OsString, OsString)> {
-    agent_variables
-        .filter(|(name, _)| !PRIVATE_PREFIXES.iter().any(|prefix| name.as_bytes().starts_with(prefix)))
-}
 
 /// Returns the variables in order. A later one overrides an earlier one of the same name.
 pub(crate) fn variables(

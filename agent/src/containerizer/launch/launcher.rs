@@ -2,18 +2,18 @@
 //! is only monitored.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::process::Stdio;
 use std::time::Duration;
+use std::{fs, io};
 
 use tepui_proto::{role_user, v1};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use super::environment::{inherited, marker_variables, variables};
+use super::environment::{marker_variables, variables};
 use super::request::{ContainerOwner, LaunchRequest};
 use super::{docker, executable, wal_dir};
+use crate::config::inherited;
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::isolators::Isolator;
 use crate::containerizer::network::TaskDns;

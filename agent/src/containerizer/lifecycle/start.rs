@@ -18,7 +18,7 @@ use crate::containerizer::launch::warm_pool::PoolKey;
 use crate::containerizer::launch::zygote::{RunningShim, SpawnError};
 use crate::fail_point;
 use crate::images::ImageRequest;
-use crate::secrets::store::ResolvedSecrets;
+use crate::runtime_dir::secrets::ResolvedSecrets;
 use crate::secrets::{self, OwnerIds, SecretError};
 use crate::shim::processes;
 

@@ -1,17 +1,15 @@
 //! Runtime directory of a nested container, which the agent writes before anything runs. Defines what a nested
 //! container inherits from its parent and how many a parent can have.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use tepui_agent_core::container::{ContainerOptions, capability_names};
 use tepui_proto::v1;
 
-use super::NestedLaunch;
-use super::rootfs;
+use super::{NestedLaunch, rootfs};
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::cgroups::{self, Cgroups};
 use crate::containerizer::isolators::{
@@ -23,20 +21,18 @@ use crate::containerizer::launch::environment::{TOKEN_VARIABLE, ca_variable, mar
 use crate::containerizer::launch::launcher::{command_line, image_command_line};
 use crate::containerizer::session::SessionStreams;
 use crate::images::Image;
+use crate::layout::NESTED_SANDBOXES_DIR;
 use crate::runtime_dir::nested::{NESTED_DIR, child_dirs};
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{
     CgroupPaths, Confinement, ContainerSpec, HostAccess, NamespaceSpec, StdioMode,
 };
-use crate::shim::namespaces;
-use crate::shim::processes;
+use crate::shim::{namespaces, processes};
 
 /// Maximum number of nested containers per parent. More indicates a bug in the client that launches them.
 const MAX_NESTED_CONTAINERS: usize = 1024;
 /// Number of nested containers from which terminated sessions are removed.
 const PRUNE_THRESHOLD: usize = 32;
-/// Subdirectory of a sandbox that holds the sandboxes of nested containers, as in Mesos.
-pub(crate) const NESTED_SANDBOXES_DIR: &str = "containers";
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A nested container whose runtime directory has been created.

@@ -17,8 +17,10 @@ use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 
 use super::record::{Attachment, NetworkRecord};
-use super::{NetworkError, NetworkOptions, namespace};
-use crate::containerizer::{cleanup, inherited};
+use super::{NetworkError, namespace};
+use crate::config::inherited;
+use crate::config::network::NetworkOptions;
+use crate::containerizer::cleanup;
 use crate::shim::processes::{self, CONTAINER_VARIABLE};
 
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;

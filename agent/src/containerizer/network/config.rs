@@ -6,7 +6,6 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
@@ -15,6 +14,7 @@ use tepui_proto::v1;
 
 use super::NetworkError;
 use super::record::Attachment;
+use crate::config::network::NetworkOptions;
 
 const BRIDGE_INTERFACE: &str = "tepui0";
 /// Names of the built-in bridge, unless they are configured. The second is Marathon's.
@@ -23,36 +23,6 @@ const MAX_NETWORKS: usize = 8;
 /// Each mapping costs the agent a file descriptor and the host three firewall rules.
 const MAX_PORT_MAPPINGS: usize = 128;
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-
-/// Settings of container networks.
-#[derive(Clone, Debug)]
-pub struct NetworkOptions {
-    /// Directories to search for CNI plugins, in order.
-    pub plugin_dirs: Vec<PathBuf>,
-    /// Directory with a CNI configuration file for each named network.
-    pub config_dir: Option<PathBuf>,
-    /// IPv4 subnet of the built-in bridge, which all agents of a host share.
-    pub bridge_subnet: String,
-    /// Time limit of one plugin execution.
-    pub plugin_timeout: Duration,
-    /// Directory of the bridge's address leases and the plugin locks. All agents of a host must use the same one.
-    pub state_dir: PathBuf,
-    /// Whether tasks resolve the DNS names of services through the agent.
-    pub serves_dns: bool,
-}
-
-impl Default for NetworkOptions {
-    fn default() -> Self {
-        Self {
-            plugin_dirs: ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"].map(PathBuf::from).to_vec(),
-            config_dir: None,
-            bridge_subnet: "10.87.0.0/16".to_owned(),
-            plugin_timeout: Duration::from_secs(60),
-            state_dir: PathBuf::from("/var/lib/cni"),
-            serves_dns: true,
-        }
-    }
-}
 
 impl NetworkOptions {
     pub(super) fn validate(&self) -> Result<(), NetworkError> {

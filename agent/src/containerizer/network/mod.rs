@@ -30,17 +30,17 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::cni::PluginRunner;
-pub use self::config::NetworkOptions;
 pub(crate) use self::error::NetworkError;
 use self::record::{Attachment, NetworkRecord};
 pub(super) use self::task_dns::TaskDns;
 use super::ContainerizerSettings;
 use super::launch::request::{ContainerOwner, LaunchRequest};
 use super::recovery::AdoptedContainer;
-use crate::Error;
+use crate::config::network::NetworkOptions;
 use crate::dns::{CONTAINER_ADDRESS, DNS_PORT, DnsSockets};
-use crate::runtime::container_metrics::DESTROY_ERRORS;
+use crate::error::Error;
 use crate::runtime_dir::spec::NetworkSpec;
+use crate::stats::container_metrics::DESTROY_ERRORS;
 
 /// Maximum number of containers for which plugins run at a time.
 const MAX_CONCURRENT_OPERATIONS: usize = 8;

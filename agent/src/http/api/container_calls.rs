@@ -31,8 +31,8 @@ use v1::agent::{Call, ProcessIo, call};
 
 use super::negotiation::{BodyFraming, RecordReader};
 use super::{containers, operator};
-use crate::GroupTask;
 use crate::containerizer::{ContainerIdPath, InputWriter, NestedLaunch, OutputChunk, Session};
+use crate::group_task::GroupTask;
 use crate::http::files::follow;
 use crate::http::{AppState, error};
 use crate::shim::terminal::INPUT_FIFO;

@@ -10,12 +10,13 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tepui_agent_core::{ExecutorKey, Input, SubscriptionState, validate_call};
 use tepui_http::{HttpError, budget, decode};
-use tepui_proto::v1::executor::{Call, call::Type};
+use tepui_proto::v1::executor::Call;
+use tepui_proto::v1::executor::call::Type;
 use tepui_proto::{MediaType, wire};
 
 use crate::executor_tokens::Claims;
 use crate::http::{AppState, error};
-use crate::runtime::Counter;
+use crate::stats::Counter;
 
 /// SUBSCRIBE carries tasks with the executor's `data`, which can be 50 MB or more.
 const MAX_BODY_BYTES: usize = 128 << 20;

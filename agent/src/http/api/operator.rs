@@ -16,7 +16,7 @@ use v1::agent::{Call, Response as AgentResponse, call, response};
 
 use super::negotiation::{self, BodyFraming, NegotiatedRequest, RecordReader};
 use super::{container_calls, containers};
-use crate::MESOS_VERSION;
+use crate::config::MESOS_VERSION;
 use crate::http::access::views::{self, ViewKind};
 use crate::http::access::{Caller, actions};
 use crate::http::files::{self, DirEntry};

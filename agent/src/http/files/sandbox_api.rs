@@ -15,10 +15,9 @@ use tepui_agent_core::{Agent, ExecutorKey, TaskKey};
 use tepui_http::{HttpError, response};
 use tepui_proto::v1;
 
-use super::run_blocking;
 use super::sandbox_fs::{self, ConfinedPath};
-use super::virtual_path;
-use crate::GroupTask;
+use super::{run_blocking, virtual_path};
+use crate::group_task::GroupTask;
 use crate::http::access::{Caller, objects};
 use crate::http::query::Query;
 use crate::http::{AppState, error};

@@ -16,12 +16,13 @@ use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, TrustRoots, find_tls_error, is_certificate_error};
 
 use super::{RemoteImage, ResolvedImage};
+use crate::config::pull::DOCKER_HUB;
 use crate::error::format_error_chain;
 use crate::images::Failure;
 use crate::images::FailureKind::{Denied, Permanent, Throttled, Transient};
 use crate::images::credentials::Login;
 use crate::images::manifest::{Descriptor, MAX_INDEX_DEPTH, Manifest, select_native};
-use crate::images::reference::{DOCKER_HUB, parse_digest, strip_port};
+use crate::images::reference::{parse_digest, strip_port};
 
 const MAX_LAYERS: usize = 512;
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;

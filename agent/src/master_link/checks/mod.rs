@@ -21,9 +21,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::detector::LeaderView;
-use crate::Secret;
-use crate::runtime::{AgentStats, LoopHandle};
+use crate::config::Secret;
+use crate::loop_handle::LoopHandle;
 use crate::security::Security;
+use crate::stats::AgentStats;
 
 /// Header of a probe of another agent, which repeats it in its response.
 pub(crate) const PADDING_HEADER: &str = "tepui-padding";

@@ -19,8 +19,8 @@ use tepui_proto::secret::is_file_path;
 use tepui_proto::task_setup::{MAX_FILE_BYTES, SetupFile, fetched_name};
 use tepui_proto::template;
 
+use crate::runtime_dir::secrets;
 use crate::runtime_dir::spec::{ContainerSpec, Mount};
-use crate::secrets::store;
 
 const DEFAULT_MODE: u32 = 0o644;
 /// Without an image, other users of the host could follow the symlink.
@@ -77,7 +77,7 @@ fn write_file(
     let default_mode = if has_secret && !spec.has_image() { DEFAULT_SECRET_MODE } else { DEFAULT_MODE };
     let mode = file.mode.unwrap_or(default_mode) & 0o777;
     if has_secret {
-        let Some(target) = store::add_file(runtime_dir, spec, &file.path, &content, mode)? else {
+        let Some(target) = secrets::add_file(runtime_dir, spec, &file.path, &content, mode)? else {
             return Ok(());
         };
         return spec.confinement.as_user(|| link_in_sandbox(Path::new(&file.path), &target));

@@ -1,5 +1,7 @@
 //! The monotonic and wall clocks. This is the core's only source of time.
 
+pub(crate) mod file_age;
+
 use std::time::{Duration, Instant};
 
 use tepui_agent_core::Now;

@@ -36,7 +36,7 @@ struct ResolvedSecret {
 
 impl ResolvedSecrets {
     /// Adds a value and returns its placeholder.
-    pub(super) fn add(&mut self, value: Vec<u8>, is_file: bool) -> String {
+    pub(crate) fn add(&mut self, value: Vec<u8>, is_file: bool) -> String {
         let id = generate_id();
         let placeholder = format!("{PLACEHOLDER}{id}");
         self.0.push(ResolvedSecret { id, value, is_file });
@@ -104,13 +104,13 @@ fn find_file(runtime_dir: &Path, id: &str) -> Option<PathBuf> {
 }
 
 /// A file that follows the changes of its secret.
-pub(super) struct RefreshableFile {
-    pub(super) secret: String,
+pub(crate) struct RefreshableFile {
+    pub(crate) secret: String,
     path: PathBuf,
 }
 
 /// Returns the files of a stream's connectors. Other tasks keep the values that they started with.
-pub(super) fn list_refreshable(runtime_dir: &Path) -> Vec<RefreshableFile> {
+pub(crate) fn list_refreshable(runtime_dir: &Path) -> Vec<RefreshableFile> {
     let spec = find_dir(runtime_dir).and_then(|_| records::read_spec(runtime_dir).ok());
     let environment = spec.map(|spec| spec.environment).unwrap_or_default();
     if environment.iter().all(|(name, _)| name != JOB_VARIABLE) {
@@ -127,7 +127,7 @@ pub(super) fn list_refreshable(runtime_dir: &Path) -> Vec<RefreshableFile> {
 
 impl RefreshableFile {
     /// Replaces the file atomically if it has another value, and returns whether it did.
-    pub(super) fn replace(&self, value: &[u8]) -> io::Result<bool> {
+    pub(crate) fn replace(&self, value: &[u8]) -> io::Result<bool> {
         // The task owns the file, and may have made it any size.
         let old = fs::metadata(&self.path)?;
         if old.len() == value.len() as u64 && fs::read(&self.path)? == value {

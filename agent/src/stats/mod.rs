@@ -1,6 +1,8 @@
 //! Runtime state that the core does not keep: event counters, the current master, and whether recovery has finished.
 //! The runtime writes it and the HTTP endpoints read it.
 
+pub(crate) mod container_metrics;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -107,7 +109,7 @@ impl AgentStats {
 
     /// Marks recovery as finished, so that endpoints can serve requests about tasks.
     pub(crate) fn set_recovered(&self) {
-        self.recovery_ms.store(super::milliseconds(self.started.elapsed()), Ordering::Relaxed);
+        self.recovery_ms.store(crate::clock::milliseconds(self.started.elapsed()), Ordering::Relaxed);
         self.recovered.store(true, Ordering::Release);
     }
 
@@ -138,7 +140,7 @@ impl AgentStats {
         self.changes.subscribe()
     }
 
-    pub(super) fn record_input(&self, input: &Input) {
+    pub(crate) fn record_input(&self, input: &Input) {
         match input {
             Input::LaunchFailed { .. } | Input::ExecutorLaunchFailed { .. } => {
                 self.add(Counter::LaunchErrors, 1);
@@ -149,7 +151,7 @@ impl AgentStats {
         }
     }
 
-    pub(super) fn record_effect(&self, effect: &Effect) {
+    pub(crate) fn record_effect(&self, effect: &Effect) {
         // Messages to the master are counted where they are queued or dropped.
         if let Effect::ToExecutor { event, .. } = effect
             && event.message.is_some()
@@ -162,7 +164,7 @@ impl AgentStats {
         self.changes.send_modify(|number| *number = number.wrapping_add(1));
     }
 
-    pub(super) fn record_event(&self, event: &LogEvent) {
+    pub(crate) fn record_event(&self, event: &LogEvent) {
         match event {
             LogEvent::TaskState { state, .. } => {
                 self.add(Counter::StatusUpdates, 1);

@@ -1,10 +1,12 @@
 //! Handle for sending messages to the event loop. Its bounded queue applies back-pressure to callers.
 
+pub(crate) mod executor_streams;
+
 use tepui_agent_core::{Agent, Input};
 use tepui_proto::tepui::agent_link::{Call, Event};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::ExecutorStreams;
+use self::executor_streams::ExecutorStreams;
 
 /// Capacity of the event loop's queue.
 const QUEUE_CAPACITY: usize = 1024;

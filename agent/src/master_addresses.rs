@@ -79,6 +79,17 @@ pub(crate) fn address_of(location: &str) -> Option<&str> {
     (!host.is_empty() && port.parse::<u16>().is_ok()).then_some(address)
 }
 
+/// Merges the address lists. Reported addresses come first; the configured ones help if those are stale.
+pub(crate) fn merge_addresses(configured: &[String], reported: &[String]) -> Vec<String> {
+    let mut all: Vec<String> = Vec::new();
+    for address in reported.iter().chain(configured) {
+        if !all.contains(address) {
+            all.push(address.clone());
+        }
+    }
+    all
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,7 +24,7 @@ pub(crate) fn find_age(date: SystemTime) -> Duration {
 }
 
 /// Notes the current setting of the clock.
-pub(super) fn observe_clock() {
+pub(crate) fn observe_clock() {
     let mut history = lock(&HISTORY);
     for origin_ms in agreed_origin_ms().into_iter().chain([host_origin_ms()]) {
         history.observe(origin_ms);

@@ -17,7 +17,7 @@ use tepui_std_ext::sync::lock;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::LoopHandle;
+use crate::loop_handle::LoopHandle;
 
 /// Maximum number of events queued for one executor.
 const MAX_QUEUED_RECORDS: usize = 16_384;
