@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use super::backends::cluster::{ClusterStorage, OUTPUT_DIR, STATE_DIR};
 use super::{Bucket, Storage, StorageLocation};
-use crate::language::job::{
-    BucketAccess, BucketConfig, Checkpoint, CheckpointBackend, Directory, Job, Sink, SinkTarget,
-};
+use crate::language::job::{BucketAccess, BucketConfig, Checkpoint, CheckpointBackend, Directory, Job, Sink};
 
 const STAGING_DIR: &str = ".staging";
 
@@ -19,7 +17,7 @@ impl Job {
         if self.checkpoint.cluster().is_some_and(|cluster| !cluster.is_connected()) {
             job.checkpoint.path.clone_from(&self.checkpoint.local_dir);
             job.checkpoint.backend = CheckpointBackend::Directory;
-            if !matches!(job.sink.target, SinkTarget::Files) {
+            if !job.sink.writes_files() {
                 job.sink.path = job.checkpoint.path.join(OUTPUT_DIR);
             }
         }
@@ -28,9 +26,10 @@ impl Job {
 
     /// Returns the directory of the file sink. Other sinks keep their files in the checkpoint.
     pub(crate) fn output_dir(&self) -> StorageLocation {
-        match self.sink.target {
-            SinkTarget::Files => self.sink.location(),
-            _ => self.checkpoint.location().join(OUTPUT_DIR),
+        if self.sink.writes_files() {
+            self.sink.location()
+        } else {
+            self.checkpoint.location().join(OUTPUT_DIR)
         }
     }
 

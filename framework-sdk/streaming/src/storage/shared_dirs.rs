@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use tepui_proto::outcome::TaskOutcome;
 use tracing::debug;
 
-use crate::language::job::{Input, Job, Rolling, SinkTarget};
+use crate::language::job::{Job, Rolling};
 use crate::storage::register::RegisterSummary;
 use crate::storage::{Disk, FileFault, StorageLocation, names};
 
@@ -43,11 +43,10 @@ impl SharedDir {
     }
 
     fn path(self, job: &Job) -> &Path {
-        match (self, &job.source.input) {
-            (Self::Checkpoint, _) => &job.checkpoint.path,
-            (Self::Sink, _) => &job.sink.path,
-            (Self::Source, Input::Files(dir)) => &dir.path,
-            (Self::Source, _) => Path::new(""),
+        match self {
+            Self::Checkpoint => &job.checkpoint.path,
+            Self::Sink => &job.sink.path,
+            Self::Source => job.source.directory().map_or(Path::new(""), |dir| &dir.path),
         }
     }
 
@@ -213,7 +212,7 @@ fn find_used_dir_among(
             Err(error) if error.is_absent() => continue,
             names => names?,
         };
-        let is_sink = matches!(job.sink.target, SinkTarget::Files) && dir.path == job.sink.path;
+        let is_sink = job.sink.writes_files() && dir.path == job.sink.path;
         if names.iter().any(|name| is_used(name) || is_foreign_reservation(job, name))
             || (is_sink && has_rolled_files(job, names)?)
         {
@@ -231,7 +230,7 @@ fn has_rolled_files(job: &Job, mut names: Vec<String>) -> Result<bool, FileFault
     }
 
     // The directories of batches may stand beside the job's input, and beside partitions that other programs wrote.
-    if matches!(&job.source.input, Input::Files(source) if source.path.starts_with(&job.sink.path)) {
+    if job.source.directory().is_some_and(|source| source.path.starts_with(&job.sink.path)) {
         return Ok(false);
     }
     let mut dir = job.output_dir();

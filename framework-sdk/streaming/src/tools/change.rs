@@ -12,7 +12,7 @@ use super::local::read_local_register;
 use super::submit::job_of;
 use crate::connectors::source::files::find_selection_conflict;
 use crate::language::job::signature::{OPERATORS, SOURCE_COLUMNS};
-use crate::language::job::{Conflict, Input, Job, Signature, SinkTarget};
+use crate::language::job::{Conflict, Job, Signature};
 use crate::language::value::Column;
 use crate::runtime::environment;
 use crate::runtime::savepoint::Savepoint;
@@ -133,7 +133,7 @@ impl ChangePlan {
                 notes.push(note.to_owned());
             }
             if changes.contains(&SOURCE_COLUMNS)
-                && matches!(&job.source.input, Input::Kafka(topic) if topic.decoding.registry.is_some())
+                && job.source.kafka().is_some_and(|topic| topic.decoding.registry.is_some())
             {
                 let note = "the columns were not compared with the topic's schemas; `tepui stream submit --check` \
                             does that";
@@ -225,19 +225,7 @@ fn describe_output_change(job: &Job, old: &[Column], new: &[Column]) -> Option<S
         ("", _) => format!("loses {removed}"),
         _ => format!("gains {added} and loses {removed}"),
     };
-    let advice = match &job.sink.target {
-        SinkTarget::Files => {
-            "; earlier files keep their columns, so readers must match them by name and widen their types, as DuckDB \
-             does only with `union_by_name = true`"
-        }
-        SinkTarget::Postgres(table) if !table.create && !added.is_empty() => {
-            "; the table must have the new columns, or the job stops until it does"
-        }
-        SinkTarget::Postgres(_) if !removed.is_empty() => {
-            "; alter an old column of the table only after the changed job has committed a batch"
-        }
-        _ => "",
-    };
+    let advice = job.sink.spec().advise_on_columns(!added.is_empty(), !removed.is_empty());
     Some(format!("the output {change}{advice}"))
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tepui_sdk::checkpoints::{CheckpointClient, CheckpointError, DEAD_LETTERS};
 use tepui_sdk::operator::Client;
 
-use crate::language::job::{Job, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::runtime::batch::FIRST_REJECTION_SLOT;
 use crate::storage::backends::cluster::{OUTPUT_DIR, PURGE_MARKERS, STATE_DIR};
 use crate::storage::dead_letters::{
@@ -54,7 +54,7 @@ impl DeadLetterFiles {
         let register: RegisterSummary = read_register(client, &job.name).await?;
         let batch = register.committed.batch;
         // The rows that PostgreSQL rejects are stored after their commit. A purge must not cover them before that.
-        let end = if matches!(job.sink.target, SinkTarget::Postgres(_)) && !register.rejections_counted {
+        let end = if job.sink.has(SinkCapability::LateRejections) && !register.rejections_counted {
             format!("{}-{}-s{FIRST_REJECTION_SLOT}", job.name, names::batch_prefix(batch))
         } else {
             format!("{}-{}", job.name, names::batch_prefix(batch + 1))

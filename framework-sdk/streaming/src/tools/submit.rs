@@ -279,7 +279,6 @@ pub use publish_only as rest;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::language::job::Input;
 
     #[test]
     fn only_absolute_paths_are_submitted() {
@@ -288,7 +287,7 @@ mod tests {
         let job = Job::from_toml_str(text).unwrap();
         assert!(driver_spec(&job).unwrap_err().to_string().starts_with("source.path: "));
         let job = job.with_base(Path::new("/base")).unwrap();
-        assert!(matches!(&job.source.input, Input::Files(dir) if dir.path == Path::new("/base/in")));
+        assert!(job.source.directory().is_some_and(|dir| dir.path == Path::new("/base/in")));
         assert_eq!(job.sink.path, Path::new("/out"));
         let spec = driver_spec(&job).unwrap();
         assert_eq!((spec.name.as_deref(), spec.resources.len()), (Some("a"), 2));

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_sdk::artifacts;
 use tepui_sdk::tepui::operator::DriverState;
-use tepui_streaming::job::{Input, SinkTarget};
 use tepui_streaming::submit::request_realignment;
 
 use super::savepoint::find_job;
@@ -41,8 +40,7 @@ pub(super) async fn run(args: RealignArgs) -> anyhow::Result<ExitCode> {
         drivers::state_name(&driver)
     );
 
-    let moves_only_copy =
-        matches!(job.source.input, Input::Received(_)) && matches!(job.sink.target, SinkTarget::Files);
+    let moves_only_copy = job.source.receiver().is_some() && job.sink.writes_files();
     anyhow::ensure!(
         args.yes || !moves_only_copy,
         "the records that {name} has received since the backup will be only in .superseded, unless their senders \

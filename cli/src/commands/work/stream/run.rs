@@ -16,7 +16,7 @@ use tepui_streaming::Job;
 use tepui_streaming::change::ChangePlan;
 use tepui_streaming::driver::EngineError;
 use tepui_streaming::infer::escape_controls;
-use tepui_streaming::job::{OnBadRecord, SinkTarget};
+use tepui_streaming::job::OnBadRecord;
 use tepui_streaming::local::{LocalRun, LocalRunError};
 use tepui_streaming::value::Column;
 use tokio::io::Interest;
@@ -81,7 +81,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let prints_rows = matches!(job.sink.target, SinkTarget::Stdout);
+    let prints_rows = job.sink.prints_rows();
     let mut signals = ShutdownSignals::listen().context("install the signal handlers")?;
     // An unreadable position is reported when the run is opened.
     let change = ChangePlan::against_local_run(&job).ok().flatten();
@@ -207,10 +207,8 @@ fn print_problem(problem: &StreamProblem) {
 
 fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
     let totals = &status.totals;
-    let target = match job.sink.target {
-        SinkTarget::Files => format!(" to {}", job.sink.path.display()),
-        _ => String::new(),
-    };
+    let target =
+        if job.sink.writes_files() { format!(" to {}", job.sink.path.display()) } else { String::new() };
     print_status(&format!(
         "{} {outcome}: read {} ({} late, {} bad), wrote {}{target}",
         job.name,

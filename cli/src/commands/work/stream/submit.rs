@@ -10,7 +10,6 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_streaming::Job;
 use tepui_streaming::infer::{check_input, escape_controls};
-use tepui_streaming::job::Input;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
     PreviousSettings, SubmitterDefaults, attach_files, attach_savepoint, attach_uploads, check_savepoint,
@@ -165,7 +164,7 @@ pub(crate) fn warn_of_likely_mistakes(job: &Job) {
 }
 
 pub(crate) fn warn_of_open_receiver(job: &Job, is_cluster_secure: bool) {
-    if let Input::Received(receiver) = &job.source.input
+    if let Some(receiver) = job.source.receiver()
         && let Some(warning) = receiver.access_warning()
         && is_cluster_secure
     {

@@ -9,7 +9,7 @@ use super::fields::PartSample;
 use super::framing::{MessagePart, SchemaId};
 use crate::connectors::source::decode::FieldParser;
 use crate::connectors::source::kafka::Message;
-use crate::language::job::{Input, Job, MessageDecoding};
+use crate::language::job::{Job, MessageDecoding};
 use crate::language::value::Value;
 
 /// Decodes the messages of a job with a Kafka source. It contacts no registry.
@@ -24,7 +24,7 @@ impl MessageFuzzer {
     /// # Errors
     /// If the job does not read Kafka, or the schema is invalid.
     pub fn new(job: &Job, schema: &str) -> Result<Self, String> {
-        let Input::Kafka(topic) = &job.source.input else { return Err("the source is not Kafka".to_owned()) };
+        let Some(topic) = job.source.kafka() else { return Err("the source is not Kafka".to_owned()) };
         let schemas = SchemaCache::new(&MessageDecoding {
             registry: None,
             max_undecodable: u64::MAX,
@@ -42,7 +42,7 @@ impl MessageFuzzer {
     /// # Errors
     /// Why the message is a bad record, or stops the job.
     pub fn decode(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Vec<Value>, String> {
-        let Input::Kafka(topic) = &self.job.source.input else { return Ok(Vec::new()) };
+        let Some(topic) = self.job.source.kafka() else { return Ok(Vec::new()) };
         let parser = FieldParser::new(&self.job.source);
         let decoder = TreeDecoder::new(&self.job.source, topic, &self.schemas, &parser);
         let mut decoder = decoder.ok_or("the job reads plain JSON or CSV")?;

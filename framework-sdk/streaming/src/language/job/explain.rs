@@ -6,7 +6,7 @@ use tepui_std_ext::text::format_count;
 use toml::{Table, Value};
 
 use super::spec::*;
-use super::{Begin, Generator, Input, Job, Missing, Protocol, Source};
+use super::{Job, Missing, Source};
 use crate::language::value::Column;
 
 /// One line of the plan.
@@ -29,7 +29,7 @@ impl Job {
 
         if let Some(event_time) = &self.source.event_time {
             let delay = DurationStyle::Exact.format(event_time.watermark_delay);
-            let is_finite_files = self.source.finite && matches!(self.source.input, Input::Files(_));
+            let is_finite_files = self.source.finite && self.source.directory().is_some();
             let watermark = if is_finite_files && !event_time.has_watermark_delay {
                 "in a new job no record is late".to_owned()
             } else {
@@ -156,49 +156,9 @@ impl Job {
 }
 
 fn describe_source(source: &Source) -> String {
-    let mut text = match &source.input {
-        Input::Files(dir) => {
-            let format = dir.format.map(|format| format!("{} ", format.to_string().to_uppercase()));
-            format!("{}files in {}", format.unwrap_or_default(), dir.path.display())
-        }
-        Input::Generator(generator) => describe_generator(generator),
-        Input::Kafka(topic) => {
-            let format = topic.format.title();
-            let from = match &topic.start {
-                Some(start) => format!(", from {}", start.point.describe()),
-                None if topic.from == Begin::Latest => ", from the latest offset".to_owned(),
-                None => String::new(),
-            };
-            format!("{format} in Kafka topic {}{from}, {}", topic.topic, topic.cluster.describe())
-        }
-        Input::Received(receiver) => {
-            let format = receiver.format.title();
-            let protocol = match receiver.protocol {
-                Protocol::Http => "HTTP",
-                Protocol::Tcp => "TCP",
-            };
-            let disks = if receiver.copies == 1 { "one disk" } else { "the disks of two agents" };
-            format!("{format} lines received over {protocol} at {}, persisted on {disks}", receiver.listen)
-        }
-    };
-
+    let mut text = source.spec().describe();
     if source.finite {
         text.push_str("; finite");
-    }
-    text
-}
-
-fn describe_generator(generator: &Generator) -> String {
-    let rate = generator.records_per_second;
-    let partitions = generator.partitions;
-    let mut text = match generator.nexmark_seed {
-        Some(_) => format!("generated NEXMark auction events, {rate} per second"),
-        None if partitions == 1 => format!("generated records, {rate} per second"),
-        None => format!("generated records, {rate} per second in each of {partitions} partitions"),
-    };
-
-    if !generator.paced {
-        text.push_str(" in event time, unthrottled");
     }
     text
 }

@@ -88,9 +88,7 @@ pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};
 pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::*;
-pub use spec::source::MemberRules;
-pub(crate) use spec::source::MissingMembers;
-pub use spec::source::{DriftCheck, EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
+pub use spec::source::*;
 pub use spec::split::Split;
 pub use spec::split::unnest::Unnest;
 pub use spec::{

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::parse::section::Section;
-use super::{FileFormat, Input, Job, MissingMembers, SinkFormat, SinkTarget};
+use super::{FileFormat, Job, MissingMembers, SinkFormat};
 use crate::language::value::Type;
 
 /// The rules by which a job computes. A correction that would change the meaning of stored state, or of output that has
@@ -85,7 +85,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         correction: Correction::BatchesOnArrival,
         since: Rules::V3,
         summary: "batches start as soon as there is input",
-        affects: |job| !job.has_batch_interval() && !matches!(job.sink.target, SinkTarget::Files),
+        affects: |job| !job.has_batch_interval() && !job.sink.writes_files(),
     },
     CorrectionRow {
         correction: Correction::FileBacklog,
@@ -97,7 +97,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         correction: Correction::ParquetValues,
         since: Rules::V3,
         summary: "Parquet files are read by row, and dates in Spark's legacy calendar are converted",
-        affects: |job| matches!(&job.source.input, Input::Files(dir) if dir.format == Some(FileFormat::Parquet)),
+        affects: |job| job.source.directory().is_some_and(|dir| dir.format == Some(FileFormat::Parquet)),
     },
     CorrectionRow {
         correction: Correction::QuotedText,
@@ -109,7 +109,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         correction: Correction::PostgresDates,
         since: Rules::V3,
         summary: "a local time is not written to a `date` column as the day before",
-        affects: |job| matches!(job.sink.target, SinkTarget::Postgres(_)),
+        affects: |job| job.sink.postgres().is_some(),
     },
     CorrectionRow {
         correction: Correction::KeptLateRecords,
@@ -121,7 +121,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         correction: Correction::BitStrings,
         since: Rules::V4,
         summary: "Debezium's `BIT` columns are read as binary digits, instead of bytes in reverse order",
-        affects: |job| matches!(&job.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some()),
+        affects: |job| job.source.is_change_stream(),
     },
     CorrectionRow {
         correction: Correction::JobZone,
@@ -146,7 +146,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V4,
         summary: "an optional column `a.b` reads the key `b` of a Parquet map `a`, instead of null",
         affects: |job| {
-            let Input::Files(dir) = &job.source.input else { return false };
+            let Some(dir) = job.source.directory() else { return false };
             dir.format.is_none_or(|format| format == FileFormat::Parquet)
                 && job.source.optional_columns.iter().any(|name| name.contains('.'))
         },
@@ -156,7 +156,7 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V4,
         summary: "as JSON, a record in an Avro union of several has its name in the member `$type`",
         affects: |job| {
-            let Input::Kafka(topic) = &job.source.input else { return false };
+            let Some(topic) = job.source.kafka() else { return false };
             [Some(topic.format), topic.decoding.key_format].contains(&Some(super::MessageFormat::Avro))
                 && job.source.columns.iter().any(|column| matches!(column.kind, Type::Json | Type::Text))
         },
@@ -166,12 +166,10 @@ const CORRECTIONS: &[CorrectionRow] = &[
         since: Rules::V4,
         summary: "a JSON member that disappears stops the job, instead of only raising a problem",
         affects: |job| {
-            let is_json = match &job.source.input {
-                Input::Files(dir) => dir.format == Some(FileFormat::JsonLines),
-                Input::Kafka(topic) => topic.format == super::MessageFormat::Json,
-                Input::Received(_) | Input::Generator(_) => false,
-            };
-            is_json && job.source.members.missing == MissingMembers::Detect
+            let properties = job.source.properties();
+            properties.is_json
+                && properties.is_external
+                && job.source.members.missing == MissingMembers::Detect
         },
     },
 ];
@@ -229,13 +227,13 @@ impl Rules {
 impl Job {
     /// Returns the job whose missing corrections to list: some depend on a `format` that only its files have shown.
     pub(crate) fn with_detected_format(&self, format: Option<FileFormat>) -> Cow<'_, Self> {
-        let is_unset = matches!(&self.source.input, Input::Files(dir) if dir.format.is_none());
+        let is_unset = self.source.directory().is_some_and(|dir| dir.format.is_none());
         if !is_unset || self.rules == Rules::default() {
             return Cow::Borrowed(self);
         }
 
         let mut job = self.clone();
-        if let Input::Files(dir) = &mut job.source.input {
+        if let Some(dir) = job.source.directory_mut() {
             dir.format = format;
         }
         Cow::Owned(job)

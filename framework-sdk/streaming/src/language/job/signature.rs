@@ -18,7 +18,7 @@ pub use self::conflict::Conflict;
 use self::lineage::Lineage;
 use super::explain::{describe_columns, describe_window, format_millis};
 use super::expr::parser::parse_term;
-use super::{Aggregate, AggregateValue, Input, Job, SinkTarget, Window, topology};
+use super::{Aggregate, AggregateValue, Job, Window, topology};
 use crate::language::digest::hex_sha256;
 use crate::language::value::Column;
 
@@ -122,16 +122,8 @@ impl Signature {
             notation: notation::describe_notation(&job.source),
             output: job.output_columns(),
             selection: digest_selection(job),
-            sink_key: match &job.sink.target {
-                SinkTarget::Postgres(table) => table.key.clone(),
-                SinkTarget::Kafka(topic) => topic.key.clone(),
-                SinkTarget::Table(key) => key.clone(),
-                _ => Vec::new(),
-            },
-            delete_when: match &job.sink.target {
-                SinkTarget::Postgres(table) => table.delete_when.clone(),
-                _ => None,
-            },
+            sink_key: job.sink.spec().key().to_vec(),
+            delete_when: job.sink.postgres().and_then(|table| table.delete_when.clone()),
         };
 
         signature.add_connectors(job);
@@ -180,15 +172,16 @@ impl Signature {
     }
 
     fn add_connectors(&mut self, job: &Job) {
-        self.add(SOURCE_KIND, Fact::named(job.source.input.kind_name()));
-        match &job.source.input {
-            Input::Kafka(topic) => self.add(SOURCE_TOPIC, Fact::named(&topic.topic)),
-            Input::Generator(generator) => self.add(GENERATOR, Fact::named(&to_json(generator))),
-            Input::Files(_) | Input::Received(_) => {}
+        self.add(SOURCE_KIND, Fact::named(job.source.properties().kind));
+        if let Some(topic) = job.source.kafka() {
+            self.add(SOURCE_TOPIC, Fact::named(&topic.topic));
+        }
+        if let Some(generator) = job.source.generator() {
+            self.add(GENERATOR, Fact::named(&to_json(generator)));
         }
 
-        self.add(SINK_KIND, Fact::named(topology::sink_kind(job).unwrap_or("files")));
-        if matches!(job.sink.target, SinkTarget::Files) {
+        self.add(SINK_KIND, Fact::named(job.sink.spec().properties().kind));
+        if job.sink.writes_files() {
             self.add(SINK_FORMAT, Fact::named(to_json(&job.sink.format).trim_matches('"')));
         }
     }
@@ -283,20 +276,13 @@ impl Signature {
         let mut job =
             Job { operators: Vec::new(), deduplicate: None, aggregate: None, order: None, ..job.clone() };
         job.source.columns.clone_from(&self.output);
-        let key = match &mut job.sink.target {
-            SinkTarget::Postgres(table) => {
-                table.delete_when.clone_from(&self.delete_when);
-                &mut table.key
-            }
-            SinkTarget::Kafka(topic) => &mut topic.key,
-            SinkTarget::Table(key) => key,
-            _ => return job,
-        };
+        let mut key = job.sink.spec().key().to_vec();
 
         // The new key is preferred, because the change may correct one that the sink rejects.
         if !key.iter().all(|name| self.output.iter().any(|column| column.name == *name)) {
             key.clone_from(&self.sink_key);
         }
+        job.sink.restore_columns(key, self.delete_when.clone());
         job
     }
 
@@ -348,18 +334,6 @@ fn describe_value(value: &AggregateValue, lineage: &Lineage) -> Fact {
 
 fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("plain data with string keys always serializes to JSON")
-}
-
-impl Input {
-    /// Returns the kind of a source's positions, as the register stores it.
-    pub(crate) fn kind_name(&self) -> &'static str {
-        match self {
-            Self::Files(_) => "files",
-            Self::Kafka(_) => "kafka",
-            Self::Generator(_) => "generator",
-            Self::Received(_) => "receivers",
-        }
-    }
 }
 
 impl Job {

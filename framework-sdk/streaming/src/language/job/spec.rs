@@ -36,8 +36,8 @@ use super::expr::Expr;
 use super::expr::term::Term;
 use super::parse::validate;
 use super::{
-    Call, Checkpoint, FunctionRegistry, Guarantee, Input, JobError, Join, OnBadRecord, OnLate, RestartPolicy,
-    Revisions, Rules, Sink, SinkTarget, Source, Split, edit, topology,
+    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, OnBadRecord, OnLate, RestartPolicy,
+    Revisions, Rules, Sink, SinkCapability, Source, Split, edit, topology,
 };
 use crate::language::digest::hex_sha256;
 use crate::language::time::Zone;
@@ -150,7 +150,8 @@ impl Job {
 
     /// Returns every path in the job, with its key.
     pub(crate) fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
-        let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
+        let fixed =
+            self.source.spec().paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
         let fixed = fixed
             .filter(|(key, path)| !key.ends_with("password_file") || secrets::secret_name(path).is_none());
         let tables = self.operators.iter().filter_map(|operator| match operator {
@@ -191,20 +192,12 @@ impl Job {
 
     /// Returns whether a batch starts as soon as there is input. The default interval is then only the longest pause.
     pub(crate) fn starts_on_arrival(&self) -> bool {
-        let is_live = match &self.source.input {
-            Input::Kafka(_) | Input::Received(_) => true,
-            // Requests to S3 cost money.
-            Input::Files(dir) => dir.bucket.is_none(),
-            Input::Generator(_) => false,
-        };
-
-        is_live
+        self.source.properties().is_live
         && !self.source.finite
         && !self.has_batch_interval()
         // A job of a release keeps the batches that its sink is used to.
         && self.rules.applies(super::Correction::BatchesOnArrival)
-        // Files would be small, and a register is written to the masters' log.
-        && matches!(self.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Webhook(_))
+        && self.sink.has(SinkCapability::SmallBatches)
         && !matches!(self.checkpoint.backend, checkpoint::CheckpointBackend::Bucket(_))
         // The watermark advances between batches, so more of them would make more records late.
         && !self.uses_watermark()
@@ -215,9 +208,9 @@ impl Job {
         let source = &self.source;
         let is_unbounded = |operator: &Operator| operator.fans_out() || matches!(operator, Operator::Join(_));
         // Other sinks take a batch in one request or transaction.
-        matches!(self.sink.target, SinkTarget::Files)
+        self.sink.writes_files()
         // Messages are planned without their sizes, or held in memory one by one.
-        && matches!(source.input, Input::Files(_))
+        && source.directory().is_some()
         && !self.operators.iter().any(is_unbounded)
         // Dead letters are limited per slot.
         && !matches!(source.on_bad_record, OnBadRecord::DeadLetter)

@@ -8,9 +8,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::spec::*;
-use super::{
-    BytesEncoding, Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Source, Taken, TimeFormat,
-};
+use super::{BytesEncoding, Generator, Missing, OnBadRecord, SinkFormat, Source, Taken, TimeFormat};
 use crate::language::digest::hex_sha256;
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
@@ -88,22 +86,10 @@ pub(super) fn list_parts(job: &Job) -> BTreeMap<String, Box<RawValue>> {
     serde_json::from_slice(&serialize(job, OnBadRecord::Fail)).unwrap_or_default()
 }
 
-/// Returns `None` for the file sink.
-pub(super) fn sink_kind(job: &Job) -> Option<&'static str> {
-    match job.sink.target {
-        SinkTarget::Files => None,
-        SinkTarget::Postgres(_) => Some("postgres"),
-        SinkTarget::Webhook(_) => Some("webhook"),
-        SinkTarget::Table(_) => Some("register"),
-        SinkTarget::Stdout => Some("stdout"),
-        SinkTarget::Kafka(_) => Some("kafka"),
-    }
-}
-
 /// Returns the settings by which a column of a topic gets other values from the same messages. The text is a stored
 /// format. Aliases and defaults are not among them: they let a column follow its field through a schema change.
 pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String> {
-    let Input::Kafka(topic) = &source.input else { return None };
+    let topic = source.kafka()?;
     let decoding = &topic.decoding;
     let field = decoding.fields.get(index)?;
 
@@ -144,15 +130,9 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
 
     let topology = Topology {
         format: FORMAT,
-        generator: match source.input {
-            Input::Generator(generator) => Some(generator),
-            _ => None,
-        },
-        kafka: match &source.input {
-            Input::Kafka(topic) => Some((&topic.topic, &topic.taken)),
-            _ => None,
-        },
-        received: matches!(source.input, Input::Received(_)),
+        generator: source.generator().copied(),
+        kafka: source.kafka().map(|topic| (topic.topic.as_str(), topic.taken.as_slice())),
+        received: source.has_receivers(),
         columns: &source.columns,
         null_values: &source.null_values,
         event_time: source
@@ -179,7 +159,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         keys: job.aggregate.as_ref().map(|a| a.keys.as_slice()),
         values: job.aggregate.as_ref().map(|a| a.values.as_slice()),
         sink_format: job.sink.format,
-        sink: sink_kind(job),
+        sink: (!job.sink.writes_files()).then(|| job.sink.spec().properties().kind),
         deduplicate: job.deduplicate.as_ref(),
         zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
         expire_after_ms,

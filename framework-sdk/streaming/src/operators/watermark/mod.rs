@@ -24,7 +24,7 @@ use std::time::Duration;
 pub(crate) use self::claims::{GuessCause, GuessedAdvance};
 pub(crate) use self::recorder::{RecentTimes, TimeRecorder};
 pub(crate) use self::tracker::{BatchContext, EventProgress, Holder, WatermarkTracker};
-use crate::language::job::{Input, Job};
+use crate::language::job::{Job, ProducerKind};
 
 /// Clocks that differ by up to this much are not taken for wrong.
 pub(crate) const MAX_CLOCK_SKEW_MS: i64 = 60_000;
@@ -32,13 +32,6 @@ pub(crate) const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 const DEFAULT_MAX_IDLE: Duration = Duration::from_secs(30);
 /// Its default where there is no evidence that more records will follow.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProducerKind {
-    File,
-    Partition,
-    Sender,
-}
 
 /// The settings of a job's watermark.
 #[derive(Clone, Copy, Debug)]
@@ -63,12 +56,7 @@ impl WatermarkPolicy {
         }
 
         let time = job.source.event_time.as_ref()?;
-        let kind = match job.source.input {
-            Input::Files(_) => ProducerKind::File,
-            Input::Kafka(_) => ProducerKind::Partition,
-            Input::Received(_) => ProducerKind::Sender,
-            Input::Generator(_) => return None,
-        };
+        let kind = job.source.properties().producer?;
 
         let find_wait = |default: Duration| match time.max_idle {
             // All input of a finite job is known from its start.

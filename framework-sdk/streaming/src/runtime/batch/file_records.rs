@@ -7,7 +7,7 @@ use super::task::{SlotFailure, SlotTask};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, bad_record};
-use crate::language::job::{Input, Operator};
+use crate::language::job::Operator;
 use crate::storage::position::Range;
 
 impl SlotRunner {
@@ -83,7 +83,7 @@ impl SlotRunner {
         progress: &mut SlotProgress,
     ) {
         if let Some(newest_ms) = progress.max_event_ms
-            && matches!(self.job.source.input, Input::Files(_))
+            && self.job.source.directory().is_some()
             && aligns_splits(&self.job)
         {
             let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);

@@ -13,7 +13,6 @@ use crate::connectors::sink::kafka::MessageLimits;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::kafka::{Message, MessageDecoder, MessageDrift};
-use crate::language::job::{Input, SinkTarget};
 use crate::language::value::Value;
 use crate::storage::position::Range;
 
@@ -29,11 +28,7 @@ pub(crate) enum CheckError {
 
 impl SlotRunner {
     fn new_message_decoder(&self) -> Option<MessageDecoder<'_>> {
-        let (format, parts) = match &self.job.source.input {
-            Input::Kafka(topic) => (topic.format, &topic.taken),
-            Input::Received(receiver) => (receiver.format, &receiver.taken),
-            Input::Files(_) | Input::Generator(_) => return None,
-        };
+        let (format, parts) = self.job.source.properties().messages?;
         Some(MessageDecoder::new(&self.job.source, format, parts))
     }
 
@@ -47,13 +42,11 @@ impl SlotRunner {
     ) -> Result<u64, SlotFailure> {
         let Some(decoder) = self.new_message_decoder() else { return Ok(0) };
         let decoder = decoder.with_legacy(task.legacy);
-        let skip_tombstones = matches!(&self.job.source.input, Input::Kafka(topic) if topic.skip_tombstones);
+        let skip_tombstones = self.job.source.kafka().is_some_and(|topic| topic.skip_tombstones);
 
-        let mut trees = match (&self.job.source.input, &self.schemas.cache) {
-            (Input::Kafka(topic), Some(cache)) => {
-                TreeDecoder::new(&self.job.source, topic, cache, decoder.parser())
-                    .map(|trees| trees.with_sink_of(&self.job))
-            }
+        let mut trees = match (self.job.source.kafka(), &self.schemas.cache) {
+            (Some(topic), Some(cache)) => TreeDecoder::new(&self.job.source, topic, cache, decoder.parser())
+                .map(|trees| trees.with_sink_of(&self.job)),
             _ => None,
         };
 
@@ -201,10 +194,7 @@ impl SlotRunner {
         self.pipeline.set_batch_time(now_ms);
         let Some(decoder) = self.new_message_decoder() else { return Ok(()) };
 
-        let limits = match &self.job.sink.target {
-            SinkTarget::Kafka(target) => Some(MessageLimits::new(target)),
-            _ => None,
-        };
+        let limits = self.job.sink.kafka().map(MessageLimits::new);
         let task =
             SlotTask { batch_time_ms: Some(now_ms), steady_time_ms: Some(now_ms), ..SlotTask::default() };
         let mut progress = SlotProgress::default();

@@ -11,7 +11,7 @@ use super::held_slot::{AttemptOutcome, HoldBudget};
 use super::slot::SlotRunner;
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::registry::{MessagePart, SchemaCache, SchemaId};
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 
 /// Why an attempt at a slot has no result.
 #[derive(Debug)]
@@ -40,10 +40,7 @@ struct MissingSchema {
 
 impl SlotSchemas {
     pub(super) fn new(job: &Job) -> Self {
-        let cache = match &job.source.input {
-            Input::Kafka(topic) => Some(SchemaCache::new(&topic.decoding).with_rules(job.rules)),
-            _ => None,
-        };
+        let cache = job.source.kafka().map(|topic| SchemaCache::new(&topic.decoding).with_rules(job.rules));
         Self { cache, missing: Mutex::new(None) }
     }
 

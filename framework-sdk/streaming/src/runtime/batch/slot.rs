@@ -21,7 +21,7 @@ use crate::connectors::sink::{EncodedRows, rejection_reason, rejects_values};
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::files::ParquetFiles;
 use crate::connectors::source::{RangeReader, RawRecords, SourceError};
-use crate::language::job::{Input, Job, OnBadRecord, OnLate, Operator};
+use crate::language::job::{Job, OnBadRecord, OnLate, Operator};
 use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::{CutColumns, Value};
 use crate::operators::watermark::TimeRecorder;
@@ -372,10 +372,8 @@ impl SlotRunner {
     #[cold]
     fn describe_null_key(&self, index: usize) -> Box<RecordError> {
         let name = self.job.pipeline_columns().swap_remove(index).name;
-        Box::new(match &self.job.source.input {
-            Input::Kafka(topic) if topic.decoding.debezium.is_some() => RecordError::NullKeyOfChange(name),
-            _ => RecordError::NullKey(name),
-        })
+        let is_change = self.job.source.is_change_stream();
+        Box::new(if is_change { RecordError::NullKeyOfChange(name) } else { RecordError::NullKey(name) })
     }
 
     /// Adds all the rows produced from one record, or none of them.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tepui_tls::CertificateInfo;
 
-use crate::language::job::{Input, Job, SinkTarget, load_password};
+use crate::language::job::{Job, load_password};
 use crate::storage::register::RegisterStore;
 
 /// Key of the register with each certificate's validity, by the section of the job file that names it.
@@ -21,7 +21,7 @@ pub(super) async fn report_certificates(job: &Job, store: &impl RegisterStore) -
     let mut reported = BTreeMap::new();
 
     // A receiver keeps the certificate that it started with, while a client reads its own for each connection.
-    if let Input::Received(receiver) = &job.source.input
+    if let Some(receiver) = job.source.receiver()
         && let Some(files) = &receiver.tls
     {
         current.extend(read_validity(&files.cert).await.map(|validity| ("source", validity)));
@@ -43,11 +43,11 @@ pub(super) async fn report_certificates(job: &Job, store: &impl RegisterStore) -
 fn list_client_certificates(job: &Job) -> Vec<(&'static str, &Path)> {
     let mut clusters = Vec::new();
     let mut registries = Vec::new();
-    if let Input::Kafka(topic) = &job.source.input {
+    if let Some(topic) = job.source.kafka() {
         clusters.push(("source", &topic.cluster));
         registries.extend(topic.decoding.registry.as_ref().map(|registry| ("source.registry", registry)));
     }
-    if let SinkTarget::Kafka(target) = &job.sink.target {
+    if let Some(target) = job.sink.kafka() {
         clusters.push(("sink", &target.cluster));
         registries.extend(target.avro.as_ref().map(|avro| ("sink.registry", &avro.registry)));
     }

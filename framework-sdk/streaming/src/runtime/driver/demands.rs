@@ -10,7 +10,7 @@ use tepui_sdk::v1;
 
 use super::fleet::Fleet;
 use super::resources;
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::receiver::DiskPlacement;
 
 /// Returns the demands for the missing executors. A job with receivers has a `placement`.
@@ -54,7 +54,7 @@ pub(super) fn list(now_ms: u64, job: &Job, fleet: &Fleet, placement: Option<&Dis
 pub(super) fn describe_executor(job: &Job, offer: &v1::Offer) -> TaskTraits {
     let mut traits = TaskTraits::new(Workload::Service);
     traits.movable = true;
-    traits.one_per_agent = matches!(job.source.input, Input::Received(_));
+    traits.one_per_agent = job.source.has_receivers();
     traits.demand = Some(offer.tepui_demand.clone().unwrap_or_else(|| name_for_any_agent(job)));
     traits
 }

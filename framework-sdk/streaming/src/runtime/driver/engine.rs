@@ -52,7 +52,7 @@ use super::history::BatchHistory;
 use super::publisher::Publisher;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::SplitEnumerator;
-use crate::language::job::{Input, Job, Rules, Signature};
+use crate::language::job::{Job, Rules, Signature};
 use crate::operators::StatefulOperators;
 use crate::runtime::batch::pacing::Pacer;
 use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
@@ -149,7 +149,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let job = &setup.job;
         let stalls = StallTracker::default();
         job.sink.location().retry_forever(stalls.clone());
-        if let Input::Files(dir) = &job.source.input {
+        if let Some(dir) = job.source.directory() {
             dir.location().retry_forever(stalls.clone());
         }
 

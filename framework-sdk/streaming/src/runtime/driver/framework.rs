@@ -20,7 +20,7 @@ use super::fleet::Fleet;
 use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
 use super::receivers::ReceiverAgents;
 use super::{demands, resources};
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::environment;
 use crate::runtime::fail_point;
@@ -59,7 +59,7 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
     use v1::framework_info::capability::Type;
     let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
     let mut labels = vec![fencing::label()];
-    if let Input::Received(_) = &job.source.input {
+    if job.source.has_receivers() {
         labels.push(drain::guard_label());
     }
 
@@ -386,7 +386,7 @@ impl FrameworkScheduler {
             return Some(format!("{running} of {wanted} executors run: {cause}"));
         }
 
-        let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
+        let agent = if self.job.source.has_receivers() { "no other agent" } else { "no agent" };
         Some(format!(
             "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
         ))
@@ -423,7 +423,7 @@ impl FrameworkScheduler {
 
         self.connected.set_health(self.pool_health(now_ms));
         self.connected.hold.send_replace(self.describe_hold(now_ms));
-        if let Input::Received(receiver) = &self.job.source.input {
+        if let Some(receiver) = self.job.source.receiver() {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.connected.executors().len() as u64) < receiver.copies;
             let reason = if too_few { self.describe_missing_receivers(now_ms) } else { None };
@@ -431,7 +431,8 @@ impl FrameworkScheduler {
             self.stalls.set(StallReason::Receivers, reason.as_deref());
         }
 
-        let mut surplus = if self.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
+        let mut surplus =
+            if self.job.source.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
         surplus.extend(self.fleet.take_surplus(now_ms));
         for (task, agent) in surplus {
             info!(task, "killing executor that is surplus or did not connect");
@@ -529,16 +530,12 @@ impl FrameworkScheduler {
         let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
         self.fleet.on_connected(now_ms, self.connected.executors());
         self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
-        if !self.has_receivers() {
+        if !self.job.source.has_receivers() {
             self.fleet.on_activity(now_ms, self.connected.find_activity(), self.connected.list_failing());
         }
 
         let has_shared_dirs = !shared_dirs::list_shared(&self.job).is_empty();
         self.connected.peers.send_replace(self.fleet.list_peers(now_ms, has_shared_dirs));
-    }
-
-    fn has_receivers(&self) -> bool {
-        matches!(self.job.source.input, Input::Received(_))
     }
 
     fn may_launch(&self) -> bool {
@@ -564,7 +561,7 @@ impl FrameworkScheduler {
             let Some(id) = offer.id.clone() else { continue };
             let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
             let mut remaining = Resources::from_proto(&offer.resources).unwrap_or_default();
-            let per_agent = if self.has_receivers() {
+            let per_agent = if self.job.source.has_receivers() {
                 // Only one receiver can use an agent's disk.
                 1
             } else if offer.tepui_demand.is_some() {

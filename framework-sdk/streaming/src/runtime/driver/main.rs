@@ -27,7 +27,7 @@ use super::masters_register::MastersRegister;
 use super::memory::{self, MemoryDecision};
 use super::observer::{observe_peers, observe_services};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
-use crate::language::job::{Job, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::runtime::environment::{self, DriverOptions};
 use crate::runtime::fail_point::FailPoint;
 use crate::runtime::program::Program;
@@ -315,9 +315,9 @@ async fn run_with_executors(
     exit_code(result)
 }
 
-/// Completes on SIGTERM if the job has a webhook, which would see a repeated publication. Any other driver just dies.
+/// Completes on SIGTERM if the job's sink would see a repeated publication. Any other driver just dies.
 async fn wait_for_termination(job: &Job) {
-    if matches!(job.sink.target, SinkTarget::Webhook(_))
+    if job.sink.has(SinkCapability::GracefulTermination)
         && let Ok(mut termination) = signal(SignalKind::terminate())
         && termination.recv().await.is_some()
     {

@@ -9,7 +9,7 @@ use tepui_sdk::v1;
 use tokio::time::Instant;
 
 use super::fleet::{Fleet, ReceiverTasks};
-use crate::language::job::{Input, Job, Receiver};
+use crate::language::job::{Job, Receiver};
 use crate::runtime::environment;
 use crate::runtime::receiver::{DiskPlacement, WalDirFault};
 use crate::storage::wal::client::WalClient;
@@ -40,7 +40,7 @@ pub(super) struct ReceiverAgents {
 impl ReceiverAgents {
     /// Returns `None` for a job without receivers.
     pub(super) fn of(job: &Job) -> Option<Self> {
-        let Input::Received(receiver) = &job.source.input else { return None };
+        let receiver = job.source.receiver()?;
         Some(Self {
             receiver: Receiver::clone(receiver),
             count: job.executors.count,

@@ -16,7 +16,7 @@ use super::locate::MastersLocator;
 use super::receiving;
 use super::session::{SessionEnd, Worker};
 use super::{DriverLocation, DriverLocator, HighestGeneration};
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::environment;
 use crate::runtime::program::Program;
 use crate::storage::Disk;
@@ -73,7 +73,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
 
     let locator = MastersLocator::new(client.clone(), &scope);
     let receiving = async {
-        let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
+        let Some(receiver) = job.source.receiver() else { return std::future::pending().await };
         let reason = Box::pin(receiving::run(&job, receiver, &name, client, &locator)).await;
         // Delay the exit: the driver relaunches immediately, and the problem may persist.
         tokio::time::sleep(RECEIVER_FAILURE_DELAY).await;

@@ -7,7 +7,7 @@ use tepui_proto::fencing;
 use tepui_sdk::v1;
 
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::driver::EngineError;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::WalClient;
@@ -23,7 +23,7 @@ pub(crate) async fn load_disks(
     saved: &[WalEndpoint],
     disk: Disk,
 ) -> Result<(), EngineError> {
-    let Input::Received(receiver) = &job.source.input else { return Ok(()) };
+    let Some(receiver) = job.source.receiver() else { return Ok(()) };
     let client = WalClient::of(job);
     let is_retired = |endpoint: &WalEndpoint| receiver.retired_agents.contains(&endpoint.agent);
 
@@ -92,7 +92,7 @@ fn update_files(
 /// Returns the disks for the job's register, and so for its savepoints. If they would not fit, it returns none, and a
 /// restore needs the endpoint files.
 pub(crate) fn snapshot_disks(job: &Job) -> Vec<WalEndpoint> {
-    let Input::Received(_) = &job.source.input else { return Vec::new() };
+    let Some(_) = job.source.receiver() else { return Vec::new() };
     let endpoints = WalClient::of(job).known_endpoints();
 
     if endpoints.len() > MAX_DISKS { Vec::new() } else { strip_processes(job, endpoints) }
@@ -105,7 +105,7 @@ pub(crate) fn read_disk_files(job: &Job) -> Result<Vec<WalEndpoint>, FileFault> 
 }
 
 fn strip_processes(job: &Job, endpoints: Vec<WalEndpoint>) -> Vec<WalEndpoint> {
-    let Input::Received(receiver) = &job.source.input else { return Vec::new() };
+    let Some(receiver) = job.source.receiver() else { return Vec::new() };
     let strip = |endpoint: WalEndpoint| WalEndpoint {
         dir: endpoint.dir.or_else(|| Some(receiver.wal_dir(&endpoint.agent)?.join(&job.name))),
         id: endpoint.id,
@@ -118,7 +118,7 @@ fn strip_processes(job: &Job, endpoints: Vec<WalEndpoint>) -> Vec<WalEndpoint> {
 
 /// Returns a note for the job's status if a receiver has stopped for good.
 pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
-    let Input::Received(_) = &job.source.input else { return None };
+    job.source.receiver()?;
     let client = WalClient::of(job);
     let roster = client.roster().borrow();
 
@@ -129,7 +129,7 @@ pub(crate) fn describe_stopped_receiver(job: &Job) -> Option<String> {
 
 /// Returns the warning about records that are missing or lack a replica.
 pub(crate) fn find_wal_warning(job: &Job) -> Option<String> {
-    let Input::Received(_) = &job.source.input else { return None };
+    job.source.receiver()?;
     WalClient::of(job).roster().borrow().warning.clone()
 }
 
@@ -145,7 +145,7 @@ pub(crate) struct DiskPlacement {
 impl DiskPlacement {
     /// Returns `None` for a job without receivers.
     pub(crate) fn of(job: &Job) -> Option<Self> {
-        let Input::Received(receiver) = &job.source.input else { return None };
+        let receiver = job.source.receiver()?;
         let disks = WalClient::of(job).known_endpoints();
 
         Some(Self::new(disks, receiver.retired_agents.clone(), job.executors.count))

@@ -6,7 +6,7 @@
 use tepui_sdk::v1;
 use tracing::warn;
 
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::storage::FileFault;
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::roster::{Absence, Roster};
@@ -24,7 +24,7 @@ fn build_probe(agent: &str) -> (v1::TaskId, Option<v1::AgentId>) {
 
 /// Returns the tasks to reconcile: one for each unreachable disk, and for each disk of a backup that is missing.
 pub(crate) fn list_agent_probes(job: &Job) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
-    let Input::Received(_) = &job.source.input else { return Vec::new() };
+    let Some(_) = job.source.receiver() else { return Vec::new() };
     let client = WalClient::of(job);
     let roster = client.roster().borrow();
 
@@ -49,7 +49,7 @@ pub(crate) fn is_agent_probe(status: &v1::TaskStatus) -> bool {
 
 /// Handles the response to a probe: retires the agent's disks if it is marked gone.
 pub(crate) fn on_agent_probe(job: &Job, status: &v1::TaskStatus) {
-    let Input::Received(_) = &job.source.input else { return };
+    let Some(_) = job.source.receiver() else { return };
     let Some(agent) = status.agent_id.as_ref().map(v1::AgentId::value) else { return };
 
     WalClient::of(job).custody().unknown_agents.send_modify(|unknown| {
@@ -105,7 +105,7 @@ pub(super) async fn remove_gone_files(client: &WalClient, stored: &Roster) -> Re
 
 /// Returns a note for the job's status if disks were retired, until all that they held is known to be on others.
 pub(crate) fn describe_gone_agents(job: &Job) -> Option<String> {
-    let Input::Received(_) = &job.source.input else { return None };
+    job.source.receiver()?;
     let agents = WalClient::of(job).roster().borrow().gone_agents.join(", ");
 
     (!agents.is_empty()).then(|| {

@@ -23,7 +23,7 @@ use super::assessment::{ReceiverAssessor, ReceiverResponse};
 use super::gone::remove_gone_files;
 use super::wal_server;
 use crate::connectors::source::received::ReplicaKeeper;
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::environment::listen_for_peers;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
@@ -43,7 +43,7 @@ pub(crate) async fn run_registrar(
     store: &impl RegisterStore,
     own_ip: IpAddr,
 ) -> anyhow::Result<Infallible> {
-    let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
+    let Some(receiver) = job.source.receiver() else { return std::future::pending().await };
     let client = WalClient::of(job);
 
     tokio::select! {

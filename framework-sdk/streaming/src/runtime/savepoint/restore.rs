@@ -7,7 +7,7 @@ use super::manifest::{FILE_NAME, Manifest};
 use super::{STATE_DIR, SavepointError, SavepointUpload};
 use crate::connectors::source::files::find_selection_conflict;
 use crate::language::digest::hex_sha256;
-use crate::language::job::{Conflict, Input, Job, Revisions};
+use crate::language::job::{Conflict, Job, Revisions};
 use crate::runtime::receiver::read_disk_files;
 use crate::storage::backends::cluster::{self, RetentionRule};
 use crate::storage::register::{Committed, Register, RegisterExtension, RegisterSummary, StoredJob};
@@ -139,7 +139,7 @@ impl Savepoint {
         }
 
         let register = &self.manifest.register;
-        if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
+        if job.source.has_receivers() && job.name != register.job {
             return Err(SavepointError::Received(register.job.clone()));
         }
         Ok(())
@@ -148,7 +148,7 @@ impl Savepoint {
     /// Returns the disks with the saved job's WALs. Older savepoints leave them to the endpoint files.
     fn find_wal_disks(&self, job: &Job) -> Result<Vec<WalEndpoint>, SavepointError> {
         let listed = &self.manifest.extension.wal_disks;
-        if !listed.is_empty() || !matches!(job.source.input, Input::Received(_)) {
+        if !listed.is_empty() || !job.source.has_receivers() {
             return Ok(listed.clone());
         }
 
@@ -164,7 +164,7 @@ impl Savepoint {
 
     /// Returns a warning if `job` has receivers, and this host cannot tell which agents hold their WALs.
     pub(crate) fn describe_unknown_disks(&self, job: &Job) -> Option<String> {
-        let has_receivers = matches!(job.source.input, Input::Received(_));
+        let has_receivers = job.source.has_receivers();
         if !has_receivers || self.find_wal_disks(job).is_ok_and(|disks| !disks.is_empty()) {
             return None;
         }

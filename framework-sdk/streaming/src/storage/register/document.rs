@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::FORMAT;
 use crate::language::digest::hex_sha256;
-use crate::language::job::{Job, SinkTarget};
+use crate::language::job::Job;
 use crate::storage::FileRef;
 use crate::storage::position::{Position, Range, TOMBSTONE};
 use crate::storage::state::StateRefs;
@@ -213,7 +213,7 @@ impl Register {
 
     /// Returns the initial register of a job, with a new run ID if its sink needs one.
     pub(crate) fn initial(job: &Job) -> Self {
-        let needs_run = !matches!(job.sink.target, SinkTarget::Files);
+        let needs_run = !job.sink.writes_files();
         Self { run: needs_run.then(|| uuid::Uuid::new_v4().to_string()), ..Self::new(job) }
     }
 

@@ -11,7 +11,7 @@ use super::{
     Absences, DriftFinding, DropWindow, EndOffsets, LateAccount, LeaderEpochs, PlanStamp, Register,
     WaitingOutput,
 };
-use crate::language::job::{Input, Job, Revisions, Rules, Signature};
+use crate::language::job::{Job, Revisions, Rules, Signature};
 use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::CutColumns;
 use crate::operators::watermark::WatermarkTracker;
@@ -138,8 +138,7 @@ impl RegisterExtension {
         let is_new = register.committed.batch == 0 && register.plan.is_none() && register.from.is_none();
         let source = &job.source;
         let has_delay = source.event_time.as_ref().is_none_or(|time| time.has_watermark_delay);
-        let can_hold =
-            source.finite && matches!(source.input, Input::Files(_) | Input::Kafka(_)) && !has_delay;
+        let can_hold = source.finite && source.properties().is_external && !has_delay;
         self.end_offsets = self.end_offsets.after_restart(source.finite, register.plan.is_some());
         self.planned_files.take_if(|_| register.plan.is_none());
         self.leader_epochs.planned.take_if(|_| register.plan.is_none());

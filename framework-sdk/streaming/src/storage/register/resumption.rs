@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{OutputFile, Register, RegisterExtension, StateRefs, Totals};
 use crate::language::job::signature::{SINK_FORMAT, SINK_KIND, SOURCE_KIND, SOURCE_TOPIC};
-use crate::language::job::{Conflict, Input, Job, Rules, Signature, SinkTarget};
+use crate::language::job::{Conflict, Job, Rules, Signature};
 use crate::storage::file_index::FileSelection;
 
 /// The fields of a register that decide which job files can continue it. It can be read without the checkpoint.
@@ -205,7 +205,7 @@ impl StoredJob {
     }
 
     fn find_conflicts(&self, job: &Job) -> Vec<Conflict> {
-        let kind = job.source.input.kind_name();
+        let kind = job.source.properties().kind;
         if !self.has_position() {
             // Receivers acknowledge records before the first plan.
             let old = self.source_kind.as_deref().filter(|old| *old == "receivers" && *old != kind);
@@ -221,18 +221,18 @@ impl StoredJob {
     /// Decides from what the register of a release shows. That is enough if there is no state to misread, and the
     /// staged output is in files, which are published as they are.
     fn infer_conflict(&self, job: &Job) -> Option<Conflict> {
-        let kind = job.source.input.kind_name();
+        let kind = job.source.properties().kind;
         if let Some(old) = self.source_kind.as_deref().filter(|old| *old != kind) {
             return Some(Conflict::new(SOURCE_KIND, old, kind));
         }
-        if let Input::Kafka(source) = &job.source.input
+        if let Some(source) = job.source.kafka()
             && let Some((old, _)) = self.committed.position.keys().find_map(|name| name.rsplit_once('-'))
             && old != source.topic
         {
             return Some(Conflict::new(SOURCE_TOPIC, old, &source.topic));
         }
 
-        let writes_files = matches!(job.sink.target, SinkTarget::Files);
+        let writes_files = job.sink.writes_files();
         if self.run.is_none() && !writes_files {
             return Some(Conflict::new(SINK_KIND, "files", "another kind"));
         }
@@ -243,7 +243,7 @@ impl StoredJob {
         }
 
         let has_state = self.committed.state.files().next().is_some() || job.has_keyed_state();
-        let is_known_source = self.source_kind.is_some() && !matches!(job.source.input, Input::Generator(_));
+        let is_known_source = self.source_kind.is_some() && job.source.generator().is_none();
         if !has_state && is_known_source && self.run.is_none() {
             return None;
         }

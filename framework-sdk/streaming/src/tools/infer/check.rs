@@ -17,7 +17,7 @@ use crate::connectors::lookup::check_table;
 use crate::connectors::source::SourceError;
 use crate::connectors::source::files::{is_table_error, select_files};
 use crate::connectors::source::format::decode_sample;
-use crate::language::job::{BucketAccess, Directory, Input, Job, OnBadRecord, Operator, Source};
+use crate::language::job::{BucketAccess, Directory, Job, OnBadRecord, Operator, Source};
 
 /// The result of a check that found nothing that would stop the job.
 #[derive(Clone, Debug, Default)]
@@ -58,12 +58,12 @@ impl fmt::Display for InputReport {
 pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
     let mut report = InputReport::default();
     check_bucket(&job.sink.path, job.sink.bucket.as_ref(), &mut report)?;
-    if let Input::Files(dir) = &job.source.input
+    if let Some(dir) = job.source.directory()
         && check_bucket(&dir.path, dir.bucket.as_ref(), &mut report)?
     {
         check_files(&job.source, dir, &mut report)?;
     }
-    if let Input::Kafka(topic) = &job.source.input {
+    if let Some(topic) = job.source.kafka() {
         check_topic(job, topic, &mut report)?;
     }
 

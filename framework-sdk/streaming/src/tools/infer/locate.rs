@@ -8,7 +8,7 @@ use super::{SampleError, quote, resolve, resolve_parent};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::files::{is_table_error, select_files};
 use crate::connectors::source::format::{SniffOptions, classify, sniff};
-use crate::language::job::{Directory, FileFormat, Input, Inputs};
+use crate::language::job::{Directory, FileFormat, Inputs};
 
 /// Number of lines from which the format of a text file is detected.
 const DETECTION_LINES: u64 = 200;
@@ -63,9 +63,7 @@ fn include_only(file: &Path) -> Vec<String> {
 /// Returns a source for a prefix or an object. Its endpoint and credentials come from the environment.
 fn locate_uri(uri: &str) -> Result<Directory, SampleError> {
     let text = format!("source = {{ kind = 'files', path = {}, columns = [{{ name = 'a' }}] }}", quote(uri));
-    let Input::Files(dir) = Inputs::from_toml_str(&text)?.source.input else {
-        unreachable!("the kind is `files`")
-    };
+    let dir = Inputs::from_toml_str(&text)?.source.directory().cloned().expect("the kind is `files`");
     let failed = |source| SampleError::Access { path: uri.into(), source };
     if let Some(bucket) = &dir.bucket {
         bucket

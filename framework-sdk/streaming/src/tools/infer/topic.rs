@@ -18,7 +18,7 @@ use crate::connectors::registry::{
 };
 use crate::connectors::source::kafka::{Message, MessageDecoder, sample_messages};
 use crate::language::job::{
-    Begin, Input, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord, WHOLE_MESSAGE,
+    Begin, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord, WHOLE_MESSAGE,
 };
 use crate::language::value::Type;
 
@@ -94,7 +94,7 @@ fn read_sample(topic: &KafkaTopic) -> Result<Vec<Message>, String> {
 
 fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> Result<(), SampleError> {
     let source = &job.source;
-    let Input::Kafka(topic) = &source.input else { return Ok(()) };
+    let Some(topic) = source.kafka() else { return Ok(()) };
     let schemas = SchemaCache::new(&topic.decoding);
     let plain = MessageDecoder::new(source, topic.format, &topic.taken);
     let mut trees =
@@ -217,10 +217,8 @@ fn parse_connection(lines: &str, has_registry: bool) -> Result<KafkaTopic, Sampl
     let format = if has_registry { "avro" } else { "json" };
     let text =
         format!("[source]\nkind = 'kafka'\nformat = '{format}'\ncolumns = [{{ name = 'a' }}]\n{lines}");
-    match Inputs::from_toml_str(&text)?.source.input {
-        Input::Kafka(topic) => Ok(*topic),
-        _ => Err(SampleError::Topic("the source is not Kafka".to_owned())),
-    }
+    let topic = Inputs::from_toml_str(&text)?.source.kafka().cloned();
+    topic.ok_or_else(|| SampleError::Topic("the source is not Kafka".to_owned()))
 }
 
 /// The inferred settings of a source.

@@ -16,7 +16,7 @@ use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir, read_local_register};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::rolling::read_first_rows;
-use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
@@ -63,7 +63,7 @@ impl LocalRun {
         let dir = lock_dir(job)?;
 
         // These sinks store the ID of the run before its first commit.
-        let is_known_to_sink = matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
+        let is_known_to_sink = job.sink.has(SinkCapability::CommitMarker);
         match dir.read_run(job, REGISTER_FILE)? {
             Some(run) if run.committed.batch > 0 || is_known_to_sink => {
                 if read_local_register(job)?.is_some_and(|stored| !stored.check(job).conflicts.is_empty()) {
@@ -81,7 +81,7 @@ impl LocalRun {
         }
 
         let mut job = job.clone();
-        let is_paced = matches!(job.source.input, Input::Generator(generator) if generator.paced);
+        let is_paced = job.source.generator().is_some_and(|generator| generator.paced);
         if job.source.finite && !is_paced {
             job.batch.interval = FINITE_INTERVAL;
             job.back_pressure.enabled = false;
@@ -197,11 +197,11 @@ impl LocalRun {
     /// Returns the current progress.
     pub fn progress(&self) -> RunProgress {
         let current = self.register.current();
-        let (read, total) = match &self.job.source.input {
-            Input::Generator(generator) => {
+        let (read, total) = match self.job.source.generator() {
+            Some(generator) => {
                 (current.status.totals.records, generator.records.unwrap_or(0) * generator.partitions)
             }
-            _ => (current.max_backlog - current.backlog().unwrap_or(0), current.max_backlog),
+            None => (current.max_backlog - current.backlog().unwrap_or(0), current.max_backlog),
         };
         RunProgress {
             status: current.status.clone(),
@@ -262,7 +262,7 @@ impl LocalRun {
 
 fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
     job.validate_functions()?;
-    if matches!(job.source.input, Input::Received(_)) {
+    if job.source.has_receivers() {
         return Err(LocalRunError::NeedsCluster("an http or tcp source"));
     }
     if !job.checkpoint.location().is_directory() {

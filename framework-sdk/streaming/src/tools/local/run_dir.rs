@@ -20,7 +20,7 @@ use tepui_std_ext::fs::{AtomicWrite, Durability};
 use super::error::LocalRunError;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::rolling::list_rolled_files;
-use crate::language::job::{Job, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::register::{self, StoredJob, Totals};
@@ -38,8 +38,7 @@ const ID_FILE: &str = "run-id";
 /// If it does.
 pub fn ensure_no_local_run(job: &Job) -> Result<(), LocalRunError> {
     // Without a common checkpoint, only a sink that remembers its batches can be in conflict.
-    let remembers =
-        matches!(job.sink.target, SinkTarget::Files | SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
+    let remembers = job.sink.writes_files() || job.sink.has(SinkCapability::CommitMarker);
     if job.checkpoint.is_in_cluster() && !remembers {
         return Ok(());
     }

@@ -4,20 +4,19 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
 
 use super::job_of;
-use crate::language::job::{Input, Job, Receiver, SinkTarget};
+use crate::language::job::{Job, Receiver};
 use crate::runtime::savepoint::Savepoint;
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 use crate::tools::queries::empty_if_refused;
 
 /// Returns a warning if a running stream listens on the port of `job`.
 pub(super) async fn describe_shared_port(client: &Client, job: &Job) -> anyhow::Result<Option<String>> {
-    let Input::Received(own) = &job.source.input else { return Ok(None) };
+    let Some(own) = job.source.receiver() else { return Ok(None) };
 
     let drivers = empty_if_refused(client.get_drivers(None).await)?;
     let running = drivers.iter().filter(|driver| is_active(driver));
     let other = running.filter_map(|driver| job_of(driver.spec.as_ref()?).ok()?).find(|other| {
-        other.name != job.name
-            && matches!(&other.source.input, Input::Received(theirs) if can_swap(own, theirs))
+        other.name != job.name && other.source.receiver().is_some_and(|theirs| can_swap(own, theirs))
     });
     let Some(other) = other else { return Ok(None) };
     Ok(Some(format!(
@@ -49,7 +48,7 @@ pub(super) async fn describe_repeated_output(
     savepoint: &Savepoint,
 ) -> anyhow::Result<Option<String>> {
     let Some((saved, saved_rows)) = savepoint.saved_output() else { return Ok(None) };
-    if saved.name == job.name || !appends_to_same_target(&saved.sink.target, &job.sink.target) {
+    if saved.name == job.name || !job.sink.spec().appends_to(&saved.sink.target) {
         return Ok(None);
     }
 
@@ -69,23 +68,6 @@ async fn has_continued(client: &Client, name: &str, saved_rows: u64) -> anyhow::
     Ok(register.totals.output_rows > saved_rows || drivers.iter().any(is_active))
 }
 
-fn appends_to_same_target(old: &SinkTarget, new: &SinkTarget) -> bool {
-    match (old, new) {
-        (SinkTarget::Postgres(old), SinkTarget::Postgres(new)) => {
-            new.key.is_empty()
-                && old.table == new.table
-                && old.server.get_hosts() == new.server.get_hosts()
-                && old.server.get_ports() == new.server.get_ports()
-                && old.server.get_dbname() == new.server.get_dbname()
-        }
-        (SinkTarget::Kafka(old), SinkTarget::Kafka(new)) => {
-            old.topic == new.topic && old.cluster.brokers == new.cluster.brokers
-        }
-        (SinkTarget::Webhook(old), SinkTarget::Webhook(new)) => old.url == new.url,
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -101,10 +83,8 @@ mod tests {
 
     #[test]
     fn receivers_can_swap_only_a_fixed_port_of_a_common_address() {
-        let receiver = |listen: &str| match parse_job(listen, "kind = 'stdout'").source.input {
-            Input::Received(receiver) => receiver,
-            _ => panic!("the job has no receivers"),
-        };
+        let receiver =
+            |listen: &str| parse_job(listen, "kind = 'stdout'").source.receiver().cloned().unwrap();
         for (left, right, expected) in [
             ("0.0.0.0:8088", "127.0.0.1:8088", true),
             ("127.0.0.2:8088", "127.0.0.1:8088", false),
@@ -133,15 +113,13 @@ mod tests {
 
     #[test]
     fn upserts_and_other_tables_repeat_no_rows() {
-        let target = |keys: &str| {
-            parse_job("127.0.0.1:0", &format!("kind = 'postgres', url = 'postgres://u@db/d', {keys}"))
-                .sink
-                .target
+        let sink = |keys: &str| {
+            parse_job("127.0.0.1:0", &format!("kind = 'postgres', url = 'postgres://u@db/d', {keys}")).sink
         };
         for (keys, expected) in
             [("table = 't'", true), ("table = 'u'", false), ("table = 't', key = ['n']", false)]
         {
-            assert_eq!(appends_to_same_target(&target("table = 't'"), &target(keys)), expected, "{keys}");
+            assert_eq!(sink(keys).spec().appends_to(&sink("table = 't'").target), expected, "{keys}");
         }
     }
 }

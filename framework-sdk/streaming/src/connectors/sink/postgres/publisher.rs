@@ -13,7 +13,7 @@ use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, LoadedRows, Statements};
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::staged::StagedReader;
-use crate::language::job::{Job, OnBadRecord, PostgresTable, SinkTarget};
+use crate::language::job::{Job, OnBadRecord, PostgresTable};
 use crate::language::value::Column;
 use crate::storage::StorageLocation;
 use crate::storage::register::Register;
@@ -372,7 +372,7 @@ impl LoadedBatch<'_> {
 
 /// Returns the indexes of the pipeline's columns that become the upsert key, and therefore must not be null.
 pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
-    let SinkTarget::Postgres(table) = &job.sink.target else { return Vec::new() };
+    let Some(table) = job.sink.postgres() else { return Vec::new() };
     let reaches_sink = |name: &&String| {
         job.aggregate.as_ref().is_none_or(|aggregate| {
             // A selection may drop the group whose key is null, or replace that key.

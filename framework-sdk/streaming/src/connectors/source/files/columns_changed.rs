@@ -13,7 +13,7 @@ use super::open_file::open_content;
 use crate::connectors::parquet::DIGEST_BYTES;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::content::has_digests;
-use crate::language::job::{Conflict, Directory, Input, Job, Source};
+use crate::language::job::{Conflict, Directory, Job, Source};
 use crate::storage::file_index::{FileSelection, Fingerprint, IndexSnapshot, ReadContent, TrackedFile};
 use crate::storage::register::StoredJob;
 use crate::storage::{Disk, FileFault};
@@ -104,7 +104,7 @@ fn fingerprint_rows(source: &Source, name: &str, records: u64) -> Result<ReadCon
 
 /// Returns the key in which `job` selects other files than `stored` began with. The enumerator stops at such a change.
 pub(crate) fn find_selection_conflict(stored: &StoredJob, job: &Job) -> Option<Conflict> {
-    let Input::Files(dir) = &job.source.input else { return None };
+    let dir = job.source.directory()?;
     let selection = stored.file_selection()?;
     let key = selection.find_conflict(dir)?;
     let describe = |selection: &FileSelection| match key {

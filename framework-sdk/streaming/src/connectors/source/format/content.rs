@@ -16,7 +16,7 @@ use super::gzip::GzipReader;
 use super::name::partition_values;
 use crate::connectors::parquet::{DigestStream, RowReader, list_map_values, open_rows_under, read_schema};
 use crate::connectors::source::SourceError;
-use crate::language::job::{Compression, Correction, Directory, FileFormat, Input, Source};
+use crate::language::job::{Compression, Correction, Directory, FileFormat, Source};
 use crate::language::value::Column;
 use crate::storage::InputFile;
 
@@ -230,16 +230,13 @@ impl<R: BufRead> Read for Utf16Reader<R> {
 
 /// Returns the directory that `source` reads.
 pub(crate) fn directory_of<'a>(source: &'a Source, name: &str) -> Result<&'a Directory, SourceError> {
-    match &source.input {
-        Input::Files(dir) => Ok(dir),
-        _ => Err(SourceError::invalid(name, "the source does not read files")),
-    }
+    source.directory().ok_or_else(|| SourceError::invalid(name, "the source does not read files"))
 }
 
 /// Returns whether `name` is a Parquet file whose offsets count row digests.
 pub(crate) fn has_digests(source: &Source, name: &str) -> bool {
     source.notation.rules.applies(Correction::ParquetValues)
-        && matches!(&source.input, Input::Files(dir) if dir.format_of(name) == FileFormat::Parquet)
+        && source.directory().is_some_and(|dir| dir.format_of(name) == FileFormat::Parquet)
 }
 
 /// Returns what the job's offsets count in a file, from `offset` on. It is empty if the file ends before.

@@ -193,17 +193,14 @@ pub(super) fn into_scan(backlogs: Vec<PartitionBacklog>) -> Scan {
 pub(super) mod tests {
     use super::*;
     use crate::connectors::source::alignment::PartitionAligner;
-    use crate::language::job::{Input, Job};
+    use crate::language::job::Job;
 
     pub(crate) fn topic(extra: &str) -> KafkaTopic {
         let text = format!(
             "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\ncolumns = [{{ name = 'x' }}]\n{extra}\n\
              [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
         );
-        let Input::Kafka(topic) = Job::from_toml_str(&text).unwrap().source.input else {
-            panic!("unexpected input kind")
-        };
-        *topic
+        Job::from_toml_str(&text).unwrap().source.kafka().cloned().unwrap()
     }
 
     fn plan(

@@ -4,7 +4,7 @@ use super::message::Message;
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::format::drift::DriftDetector;
 use crate::connectors::source::format::{JsonDecoder, csv_message_fields};
-use crate::language::job::{Input, MessageFormat, Source, Taken};
+use crate::language::job::{MessageFormat, Source, Taken};
 use crate::storage::register::DriftFinding;
 
 /// Looks for drift in the messages of one partition.
@@ -19,7 +19,7 @@ pub(crate) struct MessageDrift<'a> {
 impl<'a> MessageDrift<'a> {
     /// Returns `None` if the job does not look for drift, or its messages have a schema or an envelope.
     pub(crate) fn new(source: &'a Source, partition: &'a str) -> Option<Self> {
-        let Input::Kafka(topic) = &source.input else { return None };
+        let topic = source.kafka()?;
         if !topic.has_plain_values() {
             return None;
         }

@@ -239,7 +239,7 @@ impl<'a> MessageDecoder<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::language::job::{Input, Job};
+    use crate::language::job::Job;
 
     fn decode(format: &str, value: Option<&'static str>) -> Result<Row, Box<DecodeError>> {
         let text = format!(
@@ -249,7 +249,7 @@ mod tests {
              event_time = {{ column = 'at' }}\n[sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        let Input::Kafka(topic) = &job.source.input else { panic!("unexpected input kind") };
+        let Some(topic) = job.source.kafka() else { panic!("unexpected input kind") };
         let message = Message {
             partition: 3,
             offset: 7,

@@ -587,7 +587,6 @@ pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::language::job::Input;
 
     fn create_enumerator(copies: u64) -> WalEnumerator {
         let text = format!(
@@ -595,7 +594,7 @@ mod tests {
              copies = {copies}\ncolumns = [{{ name = 'n' }}]\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        let Input::Received(receiver) = &job.source.input else { panic!("the job has no receivers") };
+        let Some(receiver) = job.source.receiver() else { panic!("the job has no receivers") };
         WalEnumerator::new(&job, receiver)
     }
 

@@ -12,7 +12,7 @@ use super::dedup::WalCursor;
 use super::replication::{WalReplicas, run_concurrently};
 use crate::connectors::source::alignment::{MAX_PEEKED_RECORDS, PEEKED_RECORDS, aligns_splits, is_plausible};
 use crate::connectors::source::kafka::{Message, MessageDecoder};
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::storage::position::Position;
 use crate::storage::wal::block::{WalLine, parse_lines};
 use crate::storage::wal::client::WalClient;
@@ -61,7 +61,7 @@ pub(super) async fn peek(
 }
 
 fn find_first_time(job: &Job, head: &Bytes, now_ms: i64) -> Option<i64> {
-    let Input::Received(receiver) = &job.source.input else { return None };
+    let receiver = job.source.receiver()?;
     let decoder = MessageDecoder::new(&job.source, receiver.format, &receiver.taken);
 
     let times = parse_lines(head).take(MAX_PEEKED_RECORDS as usize).filter_map(|line| {

@@ -17,7 +17,7 @@ use crate::language::job::spec::checkpoint::Checkpoint;
 use crate::language::job::spec::join::{self, LookupTable};
 use crate::language::job::spec::secrets::read_secrets;
 use crate::language::job::spec::sink::read_sink;
-use crate::language::job::spec::source::{Input, read_source};
+use crate::language::job::spec::source::read_source;
 use crate::language::job::spec::split::Split;
 use crate::language::job::spec::*;
 use crate::language::job::{
@@ -159,7 +159,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         cpus: s.number("cpus", 0.5, 0.01, 1024.0),
         mem_mib: s.mebibytes("mem", 128, 16, 1 << 22),
     });
-    if let Input::Received(receiver) = &source.input
+    if let Some(receiver) = source.receiver()
         && u64::from(executors.count) < receiver.copies
     {
         root.report(

@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use super::{Fact, to_json};
-use crate::language::job::{Input, Job, MessageFormat, Operator, Projection, Taken, Term, topology};
+use crate::language::job::{Job, Operator, Projection, SourceProperties, Taken, Term, topology};
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
@@ -186,12 +186,8 @@ fn derive_columns(record: &Fact, columns: &[Column]) -> Vec<(String, Fact)> {
 /// Identifies a column of the source by where it is read: its name, its position among the fields, or its part of the
 /// message.
 fn trace_source(job: &Job) -> Vec<(Column, Fact)> {
-    let (taken, is_positional): (&[Taken], bool) = match &job.source.input {
-        Input::Files(dir) => (&[], !dir.dialect.has_header),
-        Input::Generator(_) => (&[], false),
-        Input::Kafka(topic) => (&topic.taken, topic.format == MessageFormat::Csv),
-        Input::Received(receiver) => (&[], receiver.format == MessageFormat::Csv),
-    };
+    let SourceProperties { messages, is_positional, .. } = job.source.properties();
+    let taken: &[Taken] = messages.map_or(&[], |(_, taken)| taken);
 
     let mut fields = 0;
     let mut columns = Vec::new();

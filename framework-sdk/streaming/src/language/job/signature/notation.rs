@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Fact, Signature};
-use crate::language::job::{Input, Source};
+use crate::language::job::Source;
 use crate::language::value::{Column, Value};
 
 /// Describes each column that can have such settings, by its name.
@@ -18,10 +18,7 @@ pub(super) fn describe_notation(source: &Source) -> BTreeMap<String, Fact> {
 
 fn list_settings(source: &Source, index: usize) -> Option<Vec<String>> {
     let Column { name, kind } = &source.columns[index];
-    let field = match &source.input {
-        Input::Kafka(topic) => topic.decoding.fields.get(index),
-        _ => None,
-    };
+    let field = source.kafka().and_then(|topic| topic.decoding.fields.get(index));
     let is_time =
         kind.is_time_or_date() || source.event_time.as_ref().is_some_and(|time| time.column == *name);
     if field.is_none() && !is_time && !kind.is_number() {

@@ -8,9 +8,9 @@ use reqwest::Url;
 use super::checkpoint::CheckpointBackend;
 use super::secrets::read_secret_path;
 use super::shared_client::SharedClient;
+use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{parse_local_path, read_path};
-use crate::language::job::{Input, Job};
 
 /// The endpoint and credentials of a path in S3.
 #[derive(Clone, Debug)]
@@ -207,10 +207,7 @@ impl BucketConfig {
 impl Job {
     /// Returns the source's and the sink's URI and bucket, for those that are in S3.
     pub(crate) fn file_buckets(&self) -> impl Iterator<Item = (&Path, &BucketAccess)> {
-        let source = match &self.source.input {
-            Input::Files(dir) => dir.bucket.as_ref().map(|bucket| (dir.path.as_path(), bucket)),
-            _ => None,
-        };
+        let source = self.source.directory().and_then(|dir| Some((dir.path.as_path(), dir.bucket.as_ref()?)));
         let sink = self.sink.bucket.as_ref().map(|bucket| (self.sink.path.as_path(), bucket));
         source.into_iter().chain(sink)
     }

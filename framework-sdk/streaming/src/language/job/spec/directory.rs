@@ -4,13 +4,14 @@
 //! names.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use encoding_rs::{Encoding, ISO_2022_JP};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::bucket::{BucketAccess, BucketUse, read_files_path};
+use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
 use crate::language::job::pattern_budget;
 use crate::language::value::Column;
@@ -286,5 +287,32 @@ pub(crate) fn check_columns(section: &mut Section<'_>, dir: &Directory, columns:
             "pattern",
             format!("has no group named after a column, such as `(?<{}>...)`", first.name),
         );
+    }
+}
+
+impl SourceSpec for Directory {
+    fn properties(&self) -> SourceProperties<'_> {
+        SourceProperties {
+            kind: "files",
+            producer: Some(ProducerKind::File),
+            messages: None,
+            // Requests to S3 cost money.
+            is_live: self.bucket.is_none(),
+            is_external: true,
+            is_json: self.format == Some(FileFormat::JsonLines),
+            is_positional: !self.dialect.has_header,
+        }
+    }
+
+    fn describe(&self) -> String {
+        let format = self.format.map(|format| format!("{} ", format.to_string().to_uppercase()));
+        format!("{}files in {}", format.unwrap_or_default(), self.path.display())
+    }
+
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        match &self.bucket {
+            Some(bucket) => bucket.config.paths(),
+            None => vec![("source.path", &self.path)],
+        }
     }
 }

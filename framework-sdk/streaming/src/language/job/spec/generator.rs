@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::source::{SourceProperties, SourceSpec};
 use crate::language::value::{Column, Type};
 
 const NUMBERED_COLUMNS: &[(&str, Type)] = &[
@@ -51,5 +52,26 @@ impl Generator {
     pub(crate) fn columns(&self) -> Vec<Column> {
         let columns = if self.nexmark_seed.is_some() { NEXMARK_COLUMNS } else { NUMBERED_COLUMNS };
         columns.iter().map(|&(name, kind)| Column { name: name.to_owned(), kind }).collect()
+    }
+}
+
+impl SourceSpec for Generator {
+    fn properties(&self) -> SourceProperties<'_> {
+        SourceProperties { kind: "generator", ..SourceProperties::default() }
+    }
+
+    fn describe(&self) -> String {
+        let rate = self.records_per_second;
+        let partitions = self.partitions;
+        let mut text = match self.nexmark_seed {
+            Some(_) => format!("generated NEXMark auction events, {rate} per second"),
+            None if partitions == 1 => format!("generated records, {rate} per second"),
+            None => format!("generated records, {rate} per second in each of {partitions} partitions"),
+        };
+
+        if !self.paced {
+            text.push_str(" in event time, unthrottled");
+        }
+        text
     }
 }

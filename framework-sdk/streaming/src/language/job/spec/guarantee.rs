@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::job::Job;
 
 /// How often each record affects the output, under any failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,24 +17,14 @@ pub enum Guarantee {
 impl Guarantee {
     /// The weakest component decides. Every source is replayable, but a receiver's WAL may contain duplicates.
     pub(crate) fn of(job: &Job) -> Self {
-        if let Input::Received(receiver) = &job.source.input
+        if let Some(receiver) = job.source.receiver()
             && !receiver.numbered
         {
             return Self::AtLeastOnce {
                 because: "a sender whose acknowledgement is lost sends its records again, and does not have to number its requests",
             };
         }
-        match job.sink.target {
-            SinkTarget::Files | SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Table(_) => {
-                Self::ExactlyOnce
-            }
-            SinkTarget::Stdout => {
-                Self::AtLeastOnce { because: "a driver that takes over prints the last batch again" }
-            }
-            SinkTarget::Webhook(_) => Self::AtLeastOnce {
-                because: "a request whose response is lost is sent again, with the same Idempotency-Key",
-            },
-        }
+        job.sink.spec().properties().guarantee
     }
 }
 

@@ -14,6 +14,7 @@ pub use self::start::{KafkaStart, StartPoint};
 use super::receiver::{TlsFiles, read_tls};
 use super::registry::MessageDecoding;
 use super::secrets::{read_password_path, secret_name};
+use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
 
@@ -241,11 +242,6 @@ impl KafkaCompression {
 }
 
 impl KafkaTopic {
-    /// Returns the configured file paths, each with its key.
-    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
-        self.cluster.paths(SOURCE_FILE_KEYS)
-    }
-
     /// Reads every setting except the columns.
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
         let (from, start) = start::read_from(section);
@@ -288,4 +284,35 @@ pub(crate) fn read_topic(section: &mut Section<'_>) -> String {
         section.report("topic", "must be 1 to 249 characters from a-z, A-Z, 0-9, `.`, `_` and `-`");
     }
     topic
+}
+
+impl SourceSpec for KafkaTopic {
+    fn properties(&self) -> SourceProperties<'_> {
+        SourceProperties {
+            kind: "kafka",
+            producer: Some(ProducerKind::Partition),
+            messages: Some((self.format, &self.taken)),
+            is_live: true,
+            is_external: true,
+            is_json: self.format == MessageFormat::Json,
+            is_positional: self.format == MessageFormat::Csv,
+        }
+    }
+
+    fn describe(&self) -> String {
+        let from = match &self.start {
+            Some(start) => format!(", from {}", start.point.describe()),
+            None if self.from == Begin::Latest => ", from the latest offset".to_owned(),
+            None => String::new(),
+        };
+        format!("{} in Kafka topic {}{from}, {}", self.format.title(), self.topic, self.cluster.describe())
+    }
+
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        self.cluster.paths(SOURCE_FILE_KEYS)
+    }
+
+    fn secret_paths(&self) -> Vec<&Path> {
+        self.cluster.secret_paths()
+    }
 }

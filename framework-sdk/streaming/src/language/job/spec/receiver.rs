@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use super::kafka::{MessageFormat, OnGap, Taken};
 use super::restart::{RestartPolicy, read_restart_policy};
 use super::secrets::read_secret_path;
+use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::parse_local_path;
 
@@ -150,4 +151,39 @@ pub(super) fn read_tls(section: &mut Section<'_>) -> Option<TlsFiles> {
         (None, None) => {}
     }
     None
+}
+
+impl SourceSpec for Receiver {
+    fn properties(&self) -> SourceProperties<'_> {
+        SourceProperties {
+            kind: "receivers",
+            producer: Some(ProducerKind::Sender),
+            messages: Some((self.format, &self.taken)),
+            is_live: true,
+            is_external: false,
+            is_json: self.format == MessageFormat::Json,
+            is_positional: self.format == MessageFormat::Csv,
+        }
+    }
+
+    fn describe(&self) -> String {
+        let format = self.format.title();
+        let protocol = match self.protocol {
+            Protocol::Http => "HTTP",
+            Protocol::Tcp => "TCP",
+        };
+        let disks = if self.copies == 1 { "one disk" } else { "the disks of two agents" };
+        format!("{format} lines received over {protocol} at {}, persisted on {disks}", self.listen)
+    }
+
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        let mut paths = Vec::from_iter(self.wal_path().map(|path| ("source.wal", path)));
+        paths.extend(self.credential_paths());
+        paths.retain(|(_, path)| super::secrets::secret_name(path).is_none());
+        paths
+    }
+
+    fn secret_paths(&self) -> Vec<&Path> {
+        self.credential_paths().into_iter().map(|(_, path)| path).collect()
+    }
 }

@@ -18,9 +18,9 @@ pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;
 use super::kafka::{MessageFormat, Taken};
 use super::secrets::{read_secret_path, secret_name};
+use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
-use crate::language::job::{Input, Job, SinkTarget};
 use crate::language::value::{Type, Value};
 
 const MAX_URLS: usize = 8;
@@ -318,10 +318,10 @@ impl Job {
     /// Returns the files and secrets that the clients of the job's registries read, each with its key.
     pub(super) fn list_registry_files(&self) -> Vec<(String, &Path)> {
         let mut registries = Vec::new();
-        if let Input::Kafka(topic) = &self.source.input {
+        if let Some(topic) = self.source.kafka() {
             registries.extend(topic.decoding.registry.as_ref().map(|registry| ("source", registry)));
         }
-        if let SinkTarget::Kafka(target) = &self.sink.target {
+        if let Some(target) = self.sink.kafka() {
             registries.extend(target.avro.as_ref().map(|avro| ("sink", &avro.registry)));
         }
 

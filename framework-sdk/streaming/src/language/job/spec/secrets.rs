@@ -11,7 +11,7 @@ use toml::Value;
 
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
-use crate::language::job::{Input, Job, JobError, SinkTarget, edit};
+use crate::language::job::{Job, JobError, edit};
 
 /// The directory of password secrets, relative to the working directory.
 const SECRETS_DIR: &str = STREAM_SECRETS_DIR;
@@ -89,26 +89,16 @@ impl Job {
     pub(crate) fn apply_identity(&self, command: &mut v1::CommandInfo) {
         command.user = self.user.clone().or(command.user.take());
 
-        let source = match &self.source.input {
-            Input::Kafka(topic) => topic.cluster.secret_paths(),
-            _ => Vec::new(),
-        };
-        let sink = match &self.sink.target {
-            SinkTarget::Kafka(target) => target.cluster.secret_paths(),
-            SinkTarget::Postgres(table) => Vec::from_iter(table.password_file.as_deref()),
-            SinkTarget::Webhook(webhook) => Vec::from_iter(webhook.password_file.as_deref()),
-            _ => Vec::new(),
-        };
-        let receiver = match &self.source.input {
-            Input::Received(receiver) => receiver.credential_paths(),
-            _ => Vec::new(),
-        };
+        let mut sections = [self.source.spec().secret_paths(), self.sink.spec().secret_paths()];
+        // An unchanged job file must give the same command as in earlier releases.
+        if self.source.has_receivers() {
+            sections.reverse();
+        }
         let credentials = self.credentials_files();
 
-        let names = source
+        let names = sections
             .into_iter()
-            .chain(sink)
-            .chain(receiver.into_iter().map(|(_, path)| path))
+            .flatten()
             .chain(credentials.iter().map(PathBuf::as_path))
             .chain(self.list_registry_files().into_iter().map(|(_, path)| path))
             .filter_map(secret_name);
@@ -173,8 +163,7 @@ mod tests {
                     listen = '127.0.0.1:0'\ncolumns = [{ name = 'k' }]\ntls_cert_secret = 'c'\ntls_key_secret = 'k'";
         let open = Job::from_toml_str(text).unwrap();
         let job = Job::from_toml_str(&format!("{text}\ntoken_secret = 't'")).unwrap();
-        let warns =
-            |job: &Job| matches!(&job.source.input, Input::Received(r) if r.access_warning().is_some());
+        let warns = |job: &Job| job.source.receiver().is_some_and(|r| r.access_warning().is_some());
         assert!(warns(&open) && !warns(&job));
 
         let variables = driver_spec(&job).unwrap().command.unwrap().environment.unwrap().variables;

@@ -16,7 +16,7 @@ pub(crate) use self::members::MissingMembers;
 pub use self::notation::Notation;
 use super::directory::{self, Directory, read_directory};
 use super::generator::Generator;
-use super::kafka::{Begin, KafkaTopic, Taken};
+use super::kafka::{Begin, KafkaTopic, MessageFormat, Taken};
 use super::receiver::{Protocol, Receiver};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
@@ -58,6 +58,61 @@ pub enum Input {
     Generator(Generator),
     Kafka(Box<KafkaTopic>),
     Received(Box<Receiver>),
+}
+
+/// The table of sources, like `sink_settings`.
+macro_rules! source_settings {
+    ($input:expr) => {
+        match $input {
+            Input::Files(dir) => dir,
+            Input::Generator(generator) => generator,
+            Input::Kafka(topic) => &**topic,
+            Input::Received(receiver) => &**receiver,
+        }
+    };
+}
+pub(crate) use source_settings;
+
+/// What the settings of a source mean for a job. No method does I/O.
+pub(crate) trait SourceSpec {
+    fn properties(&self) -> SourceProperties<'_>;
+
+    /// Returns the source's line of the plan, which must show no password.
+    fn describe(&self) -> String;
+
+    /// Returns the paths that the job file sets, each with its key. Relative ones are resolved at submission.
+    fn paths(&self) -> Vec<(&'static str, &Path)> {
+        Vec::new()
+    }
+
+    /// Returns the paths that may stand for secrets, which the job's processes are then given.
+    fn secret_paths(&self) -> Vec<&Path> {
+        Vec::new()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct SourceProperties<'a> {
+    /// The kind of its positions, as the register stores it.
+    pub(crate) kind: &'static str,
+    /// `None` if all records are in order.
+    pub(crate) producer: Option<ProducerKind>,
+    /// If records are messages: their format, and the part that each column takes.
+    pub(crate) messages: Option<(MessageFormat, &'a [Taken])>,
+    /// A batch may start as soon as there is input.
+    pub(crate) is_live: bool,
+    /// Another system stores the input.
+    pub(crate) is_external: bool,
+    pub(crate) is_json: bool,
+    /// Fields are matched to columns by position instead of by name.
+    pub(crate) is_positional: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProducerKind {
+    File,
+    Partition,
+    Sender,
 }
 
 /// Event-time settings: the timestamp column, and how long to wait for out-of-order records.
@@ -125,6 +180,43 @@ pub enum OnBadRecord {
 }
 
 impl Source {
+    pub(crate) fn spec(&self) -> &dyn SourceSpec {
+        source_settings!(&self.input)
+    }
+
+    pub(crate) fn properties(&self) -> SourceProperties<'_> {
+        self.spec().properties()
+    }
+
+    pub(crate) fn directory(&self) -> Option<&Directory> {
+        if let Input::Files(dir) = &self.input { Some(dir) } else { None }
+    }
+
+    pub(crate) fn directory_mut(&mut self) -> Option<&mut Directory> {
+        if let Input::Files(dir) = &mut self.input { Some(dir) } else { None }
+    }
+
+    pub(crate) fn generator(&self) -> Option<&Generator> {
+        if let Input::Generator(generator) = &self.input { Some(generator) } else { None }
+    }
+
+    pub(crate) fn kafka(&self) -> Option<&KafkaTopic> {
+        if let Input::Kafka(topic) = &self.input { Some(topic) } else { None }
+    }
+
+    /// Returns the settings of an `http` or `tcp` source.
+    pub fn receiver(&self) -> Option<&Receiver> {
+        if let Input::Received(receiver) = &self.input { Some(receiver) } else { None }
+    }
+
+    pub(crate) fn has_receivers(&self) -> bool {
+        self.receiver().is_some()
+    }
+
+    pub(crate) fn is_change_stream(&self) -> bool {
+        self.kafka().is_some_and(|topic| topic.decoding.debezium.is_some())
+    }
+
     /// Returns the source through which a lookup table is read.
     pub(crate) fn for_table(dir: Directory, columns: Vec<Column>, notation: Notation) -> Self {
         Self {
@@ -144,7 +236,7 @@ impl Source {
     /// Returns the index and the zone of the column by whose local times the records are presumed to be ordered: the
     /// event time, or else the first time with a zone. A row of a change stream must keep its values, so it has none.
     pub(crate) fn find_local_clock(&self) -> Option<(usize, Zone)> {
-        if matches!(&self.input, Input::Kafka(topic) if topic.decoding.debezium.is_some()) {
+        if self.is_change_stream() {
             return None;
         }
 
@@ -158,22 +250,6 @@ impl Source {
                 Some((index, zone))
             },
         )
-    }
-
-    /// Returns the paths in this section, each with its key.
-    pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
-        match &self.input {
-            Input::Files(Directory { bucket: Some(bucket), .. }) => bucket.config.paths(),
-            Input::Files(dir) => vec![("source.path", &dir.path)],
-            Input::Generator(_) => Vec::new(),
-            Input::Kafka(topic) => topic.paths(),
-            Input::Received(receiver) => {
-                let mut paths = Vec::from_iter(receiver.wal_path().map(|path| ("source.wal", path)));
-                paths.extend(receiver.credential_paths());
-                paths.retain(|(_, path)| super::secrets::secret_name(path).is_none());
-                paths
-            }
-        }
     }
 }
 

@@ -6,7 +6,7 @@ mod tables;
 
 use tepui_std_ext::text::format_count;
 
-use crate::language::job::{Correction, Input, Job, MissingMembers, NullKeys};
+use crate::language::job::{Correction, Job, MissingMembers, NullKeys};
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{Absences, MemberGaps, MemberTally, RegisterExtension, SlotAbsences};
@@ -120,7 +120,7 @@ fn judge_members(
     });
 
     // A receiver has acknowledged its records, and one sender must not stop the job for the others.
-    if !matches!(source.input, Input::Received(_))
+    if !source.has_receivers()
         && job.rules.applies(Correction::VanishedMembers)
         && let Some((column, gaps)) = tally.gaps.iter().find(|(_, gaps)| has_disappeared(gaps))
     {

@@ -17,7 +17,7 @@ use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::source::{SplitEnumerator, files};
 use crate::language::job::signature::SOURCE_COLUMNS;
-use crate::language::job::{Conflict, FileFormat, Input, Job, SinkTarget};
+use crate::language::job::{Conflict, FileFormat, Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::probe::Probe;
@@ -50,7 +50,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         // A job creates its table before it has a position, so that table needs the new columns too.
         resumption.is_changed |= register.run.is_some()
-            && matches!(&resumption.job.sink.target, SinkTarget::Postgres(table) if table.create)
+            && resumption.job.sink.postgres().is_some_and(|table| table.create)
             && stored.signature.as_ref().is_some_and(|old| old.output != resumption.signature.output);
         if resumption.is_changed {
             extension.signature = stored.signature;
@@ -122,8 +122,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// other sinks pass staged bytes on as they are.
     async fn publish_as_before(&mut self) -> Result<bool, EngineError> {
         let job = &self.setup.job;
-        let reads_rows =
-            matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_) | SinkTarget::Table(_));
+        let reads_rows = job.sink.has(SinkCapability::ParsesRows);
         if !reads_rows || !StoredJob::new(&self.register, &self.extension).has_pending_output() {
             return Ok(false);
         }
@@ -158,7 +157,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         register: &mut Register,
         extension: &mut RegisterExtension,
     ) -> Result<(), EngineError> {
-        let Input::Files(dir) = self.setup.job.source.input.clone() else { return Ok(()) };
+        let Some(dir) = self.setup.job.source.directory().cloned() else { return Ok(()) };
         let latest = extension.planned_files.as_ref().or(extension.files.as_ref());
         let is_parquet = latest.and_then(|index| index.selection.format) == Some(FileFormat::Parquet);
         if !is_parquet || register.finished {

@@ -11,7 +11,6 @@ use crate::connectors::sink::PublishRetry;
 use crate::connectors::sink::postgres::WAITING_RETRY_INTERVAL;
 use crate::connectors::source::SplitEnumerator;
 use crate::connectors::source::kafka::find_overtaken_message;
-use crate::language::job::Input;
 use crate::language::job::signature::{OPERATORS, Signature};
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::driver::EngineError;
@@ -39,7 +38,7 @@ impl<S, X, P> Engine<S, X, P> {
         extension: &mut RegisterExtension,
     ) -> Result<(), EngineError> {
         let job = &self.setup.job;
-        let Input::Kafka(topic) = &job.source.input else { return Ok(()) };
+        let Some(topic) = job.source.kafka() else { return Ok(()) };
 
         let mut findings = ChangeFindings::from_stored(&extension.change_fields, &job.source.columns);
         for result in results {
@@ -86,7 +85,7 @@ impl<S, X, P> Engine<S, X, P> {
     /// cannot drop it. Such a change is already in the topic at the upgrade, so one check is enough.
     pub(super) async fn check_upgraded_mirror(&mut self, extension: &mut RegisterExtension) {
         let job = &self.setup.job;
-        let Input::Kafka(topic) = &job.source.input else { return };
+        let Some(topic) = job.source.kafka() else { return };
         if extension.has_stamped_changes || !job.stamps_changes() {
             return;
         }

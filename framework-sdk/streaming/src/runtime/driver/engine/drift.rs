@@ -3,7 +3,7 @@
 use super::blocking;
 use crate::connectors::source::format::drift::is_within;
 use crate::connectors::source::format::find_line;
-use crate::language::job::{FileFormat, Input, Source};
+use crate::language::job::{FileFormat, Source};
 use crate::language::value::Type;
 use crate::runtime::batch::SlotResult;
 use crate::runtime::driver::EngineError;
@@ -24,7 +24,7 @@ pub(super) async fn collect(
         finding.clone().add_to(findings);
     }
 
-    if matches!(source.input, Input::Files(_)) {
+    if source.directory().is_some() {
         for finding in &mut findings[known..] {
             let source = source.clone();
             let file = finding.file.clone();
@@ -41,10 +41,7 @@ pub(super) fn is_resolved(source: &Source, finding: &DriftFinding) -> bool {
     match finding.kind {
         DriftKind::UndeclaredColumn => {
             // A struct or an object is reported by its fields, and may be declared as a whole.
-            let format = match &source.input {
-                Input::Files(dir) => dir.format_of(&finding.file),
-                _ => FileFormat::JsonLines,
-            };
+            let format = source.directory().map_or(FileFormat::JsonLines, |dir| dir.format_of(&finding.file));
             let covers = |name: &str| match (format, finding.column.strip_prefix(name)) {
                 (_, Some("")) => true,
                 (FileFormat::JsonLines, Some(rest)) => rest.starts_with('.'),

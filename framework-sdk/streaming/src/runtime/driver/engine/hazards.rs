@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::drift::is_resolved;
 use super::{Engine, blocking};
-use crate::language::job::{Job, SinkFormat, SinkTarget};
+use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Column;
 use crate::runtime::driver::EngineError;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
@@ -32,7 +32,7 @@ impl<S, X, P> Engine<S, X, P> {
     /// Checks the output columns of a changed job against the `old` ones, which its earlier files have.
     pub(super) fn check_output_columns(&self, old: &[Column]) {
         let job = &self.setup.job;
-        if !matches!(job.sink.target, SinkTarget::Files) || !has_output(&self.register, &self.extension) {
+        if !job.sink.writes_files() || !has_output(&self.register, &self.extension) {
             return;
         }
 
@@ -88,7 +88,7 @@ impl<S, X, P> Engine<S, X, P> {
             };
 
             // The other sinks only stage their output there.
-            if key == "sink.path" && !matches!(self.setup.job.sink.target, SinkTarget::Files) {
+            if key == "sink.path" && !self.setup.job.sink.writes_files() {
                 continue;
             }
 

@@ -7,7 +7,6 @@ use tracing::warn;
 
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::source::{SplitEnumerator, files};
-use crate::language::job::Input;
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::storage::position::FilePosition;
@@ -24,8 +23,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Ok(Box::pin(kafka.is_truncated(plan, has_failed, &self.stalls)).await);
         }
 
-        match &self.setup.job.source.input {
-            Input::Files(dir) if dir.skips_archived && has_failed => {
+        match self.setup.job.source.directory() {
+            Some(dir) if dir.skips_archived && has_failed => {
                 let dir = dir.clone();
                 let ranges = plan.slots.concat();
                 blocking(move || files::has_archived(&dir, &ranges)).await

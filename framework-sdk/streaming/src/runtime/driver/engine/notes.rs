@@ -4,7 +4,7 @@ use super::cut_digits::describe_cut_digits;
 use super::output::list_output_notes;
 use super::{Engine, MAX_ERROR_CHARS, absences, drift};
 use crate::connectors::source::SourceError;
-use crate::language::job::{Input, Job, OnLate};
+use crate::language::job::{Job, OnLate};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::receiver;
@@ -69,7 +69,7 @@ impl<S, X, P> Engine<S, X, P> {
         let may_be_loss = match error {
             EngineError::Source(SourceError::LostLog { .. } | SourceError::LostRequests { .. }) => true,
             // A slot does not report the kind of its error.
-            EngineError::Slot(_) => matches!(self.setup.job.source.input, Input::Received(_)),
+            EngineError::Slot(_) => self.setup.job.source.has_receivers(),
             _ => false,
         };
         if may_be_loss {

@@ -13,7 +13,7 @@ use crate::connectors::sink::rolling::{
 };
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::connectors::sink::{PublishRetry, Refused};
-use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::job::Job;
 use crate::runtime::batch::{RollRequest, collect_rejected_rows};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::{Publisher, describe_later_files, publish_files};
@@ -29,7 +29,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn check_rolled_output(&mut self) -> Result<(), EngineError> {
         let job = self.setup.job.clone();
         let waiting_rows = self.extension.waiting_output.as_ref().map_or(0, |waiting| waiting.rows);
-        if waiting_rows > 0 && !matches!(job.sink.target, SinkTarget::Files) {
+        if waiting_rows > 0 && !job.sink.writes_files() {
             let message = format!(
                 "the previous sink has not written {} yet; run `tepui stream stop` with that sink first",
                 format_count(waiting_rows, "row")
@@ -63,7 +63,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Until its first commit, checks that no other job rolls files in the job's sink.
     async fn reserve_sink(&mut self) -> Result<(), EngineError> {
-        if self.register.committed.batch > 0 || !matches!(self.setup.job.sink.target, SinkTarget::Files) {
+        if self.register.committed.batch > 0 || !self.setup.job.sink.writes_files() {
             return Ok(());
         }
 
@@ -244,7 +244,7 @@ fn run_with_repair<T>(
 
 /// The source recognizes the job's own output only by its `batch=` directories.
 fn check_source_is_elsewhere(job: &Job) -> Result<(), Refused> {
-    let Input::Files(source) = &job.source.input else { return Ok(()) };
+    let Some(source) = job.source.directory() else { return Ok(()) };
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     if resolve(&source.path) != resolve(&job.sink.path) {
         return Ok(());
@@ -279,14 +279,14 @@ pub(super) fn list_output_notes(job: &Job, totals: &Totals, waiting: Option<&Wai
     let files = totals.output_files;
     let has_small_files =
         files >= SMALL_FILES_THRESHOLD && totals.output_rows / files < SMALL_FILES_THRESHOLD;
-    if has_small_files && matches!(job.sink.target, SinkTarget::Files) && job.sink.rolling.is_none() {
+    if has_small_files && job.sink.writes_files() && job.sink.rolling.is_none() {
         notes.push(
             "the output has many small files; `sink.roll_age` collects the rows of many batches in one"
                 .to_owned(),
         );
     }
 
-    let has_batch_directories = matches!(job.sink.target, SinkTarget::Files) && job.sink.rolling.is_none();
+    let has_batch_directories = job.sink.writes_files() && job.sink.rolling.is_none();
     if has_batch_directories
         && job.output_columns().iter().any(|column| column.name.eq_ignore_ascii_case("batch"))
     {

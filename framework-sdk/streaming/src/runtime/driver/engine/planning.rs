@@ -11,7 +11,6 @@ use tracing::info;
 
 use super::{BatchWork, Engine, SlotExecutor, blocking, millis};
 use crate::connectors::source::{Scan, ScanLimits, SourceError, files};
-use crate::language::job::Input;
 use crate::operators::watermark_ms;
 use crate::runtime::batch::{SlotFailure, SlotResult, plan_next};
 use crate::runtime::driver::EngineError;
@@ -189,7 +188,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         planned_work: &BatchWork,
         mut failure: SlotFailure,
     ) -> Result<Vec<SlotResult>, EngineError> {
-        let Input::Files(dir) = self.setup.job.source.input.clone() else { return Err(failure.into()) };
+        let Some(dir) = self.setup.job.source.directory().cloned() else { return Err(failure.into()) };
 
         let mut moved = BTreeMap::new();
         for _ in 0..MAX_RELOCATIONS {

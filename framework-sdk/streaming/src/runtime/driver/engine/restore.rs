@@ -7,7 +7,7 @@ use crate::connectors::sink::Refused;
 use crate::connectors::sink::rolling::repair_from_copies;
 use crate::connectors::sink::superseded::report_moved_files;
 use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
-use crate::language::job::{Input, Job, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::runtime::probe::Probe;
 use crate::storage::problems::ProblemKind;
@@ -31,7 +31,7 @@ pub(super) async fn adopt_restored(
 
     // The planned WALs may be gone. Skipping them would count their requests as read, so that no sender could repeat
     // them. The next scan finds those that still exist.
-    let drops_plan = matches!(job.source.input, Input::Received(_)) && register.plan.is_some();
+    let drops_plan = job.source.has_receivers() && register.plan.is_some();
     if drops_plan {
         register.plan = None;
     }
@@ -80,7 +80,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
 
         // A problem is stored first, so that no crash hides it.
-        if matches!(self.setup.job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_)) {
+        if self.setup.job.sink.has(SinkCapability::CommitMarker) {
             let message = format!(
                 "the sink was realigned at batch {}: if it was ahead, the input that the job reads again is in it \
                  twice, and if it was behind, rows are missing",
@@ -93,7 +93,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 &message,
                 remedy,
             );
-        } else if matches!(self.setup.job.sink.target, SinkTarget::Files) {
+        } else if self.setup.job.sink.writes_files() {
             let job = self.setup.job.clone();
             let register = self.register.clone();
             let problems = self.stalls.problems().clone();

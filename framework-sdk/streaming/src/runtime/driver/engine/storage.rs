@@ -81,7 +81,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             extension.wal_disks = receiver::snapshot_disks(job);
 
             register.guarantee = Some(self.setup.job.guarantee().to_string());
-            register.source_kind = Some(self.setup.job.source.input.kind_name().to_owned());
+            register.source_kind = Some(self.setup.job.source.properties().kind.to_owned());
 
             // The sentinel files are written before the register names them, so an executor that misses one lacks the
             // directory.

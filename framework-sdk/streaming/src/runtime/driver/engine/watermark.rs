@@ -12,7 +12,7 @@ use super::{Engine, SlotExecutor, blocking, millis};
 use crate::connectors::source::Scan;
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::received::{SENDER_PREFIX, UNSEEN_KEY};
-use crate::language::job::{Input, Job, OnBadRecord, Window};
+use crate::language::job::{Job, OnBadRecord, Window};
 use crate::language::time::format_rfc3339_ms;
 use crate::operators::watermark::{
     BatchContext, EventProgress, GuessCause, GuessedAdvance, Holder, MAX_CLOCK_SKEW_MS, RecentTimes,
@@ -101,11 +101,8 @@ impl<S, X, P> Engine<S, X, P> {
         }
 
         // An attempt that finds such a record fails and leaves no result, so the next one may use a better clock.
-        match source.input {
-            // A receiver has checked each record before it acknowledged it.
-            Input::Received(_) => i64::MAX,
-            _ => planned_ms.max(self.time.steady.now_ms()),
-        }
+        // A receiver has checked each record before it acknowledged it.
+        if source.has_receivers() { i64::MAX } else { planned_ms.max(self.time.steady.now_ms()) }
     }
 
     /// Returns the watermark to commit with `results`, and replaces their latest times by the confirmed ones.
@@ -363,7 +360,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let to_ms = request.to_ms.min(register.committed.watermark_ms);
         register.committed.watermark_ms = to_ms;
         register.committed.max_event_ms = to_ms;
-        let has_senders = matches!(self.setup.job.source.input, Input::Received(_));
+        let has_senders = self.setup.job.source.has_receivers();
         let planned = register.plan.iter_mut().flat_map(|plan| &mut plan.after);
         for (name, at) in register.committed.position.iter_mut().chain(planned) {
             // The entry of a sender has the wall-clock time of its last request instead.
@@ -395,7 +392,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
 /// A job that reads files in the order of their paths has no entries for those that wait.
 fn waits_for_backlog(job: &Job) -> bool {
-    !matches!(job.source.input, Input::Files(_)) || aligns_splits(job)
+    job.source.directory().is_none() || aligns_splits(job)
 }
 
 fn take_reports(plan: &Plan, result: &mut SlotResult) -> Vec<RecentTimes> {

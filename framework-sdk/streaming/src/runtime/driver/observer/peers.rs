@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::driver::pool::ConnectedExecutors;
 use crate::storage::liveness::CHECK_BYTES;
 use crate::storage::wal::client::{PADDING_HEADER, WalClient};
@@ -93,7 +93,7 @@ pub(crate) async fn observe_peers(
     connected: &ConnectedExecutors,
     recorder: &Recorder,
 ) -> Infallible {
-    let Input::Received(_) = &job.source.input else { return report(None, connected, recorder).await };
+    let Some(_) = job.source.receiver() else { return report(None, connected, recorder).await };
     let client = WalClient::of(job);
 
     tokio::select! {

@@ -14,7 +14,7 @@ use tracing::{debug, info, warn};
 
 use super::connection::Connection;
 use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
-use crate::language::job::{Input, Job};
+use crate::language::job::Job;
 use crate::runtime::environment;
 use crate::runtime::wire::auth;
 use crate::runtime::wire::{
@@ -47,7 +47,7 @@ impl Admission {
     pub(crate) fn new(job: &Job, generation: u64, key: JobKey) -> Self {
         let job_hash = job.text_hash();
         let work_hash = job.work_hash();
-        let parses_input = !matches!(job.source.input, Input::Generator(_));
+        let parses_input = job.source.generator().is_none();
 
         let tls = Tls::new();
         let requires_tls = environment::cluster_ca().is_some();

@@ -19,7 +19,7 @@ use crate::connectors::sink::postgres::sql::{LoadedRows, Statements};
 use crate::connectors::sink::postgres::unchanged::UnchangedFinder;
 use crate::connectors::sink::staged::StagedReader;
 use crate::connectors::source::kafka::parse_partition;
-use crate::language::job::{Input, Job, OnTruncate, PostgresTable};
+use crate::language::job::{Job, OnTruncate, PostgresTable};
 use crate::storage::StorageLocation;
 use crate::storage::register::Register;
 
@@ -53,7 +53,7 @@ pub(crate) struct MirrorReport {
 impl MirrorLoader {
     /// Returns `None` if the job's rows never have stamps.
     pub(crate) fn new(job: &Job, target: &PostgresTable) -> Option<Self> {
-        let Input::Kafka(topic) = &job.source.input else { return None };
+        let topic = job.source.kafka()?;
         let debezium = topic.decoding.debezium.as_ref()?;
         if !job.upserts_changes() {
             return None;

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::expr::Operator as Comparison;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{
-    Expr, Input, Job, JobError, MessageFormat, Missing, Operator, SinkTarget, Taken, Term,
-};
+use crate::language::job::{Expr, Job, JobError, MessageFormat, Missing, Operator, Taken, Term};
 use crate::language::value::Type;
 
 /// Stands for a value that an update has left unchanged, on its way to a mirror in PostgreSQL. It is valid as text and
@@ -111,7 +109,7 @@ impl Job {
     /// A rejected change cannot simply become a deletion: a filter may as well select one of several tables or tenants,
     /// whose keys overlap.
     pub(crate) fn check_mirror(&self) -> Result<(), JobError> {
-        let Input::Kafka(topic) = &self.source.input else { return Ok(()) };
+        let Some(topic) = self.source.kafka() else { return Ok(()) };
         let on_truncate = topic.decoding.debezium.as_ref().and_then(|debezium| debezium.on_truncate);
         if matches!(on_truncate, Some(OnTruncate::Apply | OnTruncate::DeleteAll)) && !self.applies_truncates()
         {
@@ -120,7 +118,7 @@ impl Job {
             return Err(JobError::single("source.on_truncate", problem.to_owned()));
         }
 
-        let SinkTarget::Postgres(table) = &self.sink.target else { return Ok(()) };
+        let Some(table) = self.sink.postgres() else { return Ok(()) };
         let Some(marker) = topic.taken.iter().position(|part| *part == Taken::Deleted) else { return Ok(()) };
         if table.delete_when.is_none() || self.aggregate.is_some() {
             return Ok(());
@@ -135,7 +133,7 @@ impl Job {
 
     /// Returns the source's columns, by index, that a deletion must take from the message's key to fill `sink.key`.
     pub(crate) fn list_deletion_keys(&self) -> Vec<usize> {
-        let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
+        let Some(topic) = self.source.kafka() else { return Vec::new() };
         if topic.decoding.debezium.is_none() || self.aggregate.is_some() {
             return Vec::new();
         }
@@ -146,20 +144,20 @@ impl Job {
 
     /// Returns whether the job applies change events to a table in PostgreSQL, deletions included.
     pub(crate) fn is_mirror(&self) -> bool {
-        matches!(&self.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some())
-            && matches!(&self.sink.target, SinkTarget::Postgres(table) if table.delete_when.is_some())
+        self.source.is_change_stream()
+            && self.sink.postgres().is_some_and(|table| table.delete_when.is_some())
     }
 
     /// Returns whether each change event becomes an upsert or a deletion in PostgreSQL.
     pub(crate) fn upserts_changes(&self) -> bool {
-        matches!(&self.source.input, Input::Kafka(topic) if topic.decoding.debezium.is_some())
-            && matches!(&self.sink.target, SinkTarget::Postgres(table) if !table.key.is_empty())
+        self.source.is_change_stream()
+            && self.sink.postgres().is_some_and(|table| !table.key.is_empty())
             && !self.has_keyed_state()
     }
 
     /// Returns whether the sink needs the order of the changes. A log of them, with a key such as the offset, does not.
     pub(crate) fn stamps_changes(&self) -> bool {
-        let Input::Kafka(topic) = &self.source.input else { return false };
+        let Some(topic) = self.source.kafka() else { return false };
         let is_log = || {
             let key = self.trace_changes().unwrap_or_default().key;
             key.iter().any(|index| topic.taken[*index] == Taken::Offset)
@@ -168,7 +166,7 @@ impl Job {
     }
 
     pub(crate) fn applies_truncates(&self) -> bool {
-        let Input::Kafka(topic) = &self.source.input else { return false };
+        let Some(topic) = self.source.kafka() else { return false };
         let on_truncate = topic.decoding.debezium.as_ref().and_then(|debezium| debezium.on_truncate);
         self.is_mirror()
             && self.upserts_changes()
@@ -196,7 +194,7 @@ impl Job {
 
     /// Like [`Self::list_keepable_columns`], for columns of any type.
     pub(crate) fn list_copied_columns(&self) -> Vec<usize> {
-        let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
+        let Some(topic) = self.source.kafka() else { return Vec::new() };
         if !self.is_mirror() || self.has_keyed_state() || self.operators.iter().any(Operator::fans_out) {
             return Vec::new();
         }
@@ -277,7 +275,7 @@ impl Job {
             operator.apply_schema(&mut columns);
         }
 
-        if let SinkTarget::Postgres(table) = &self.sink.target {
+        if let Some(table) = self.sink.postgres() {
             lineage.key = table.key.iter().filter_map(|name| origins.get(name)).flatten().copied().collect();
         }
         Some(lineage)
@@ -285,7 +283,7 @@ impl Job {
 
     /// Describes the first operator that drops changes by a field of the row that is not known to be in its key.
     fn describe_lost_changes(&self, lineage: &Lineage, marker: &str) -> Option<String> {
-        let Input::Kafka(topic) = &self.source.input else { return None };
+        let topic = self.source.kafka()?;
         let can_change =
             |index: &&usize| topic.taken[**index] == Taken::Value && !lineage.key.contains(*index);
         let (operator, index) = lineage
@@ -309,7 +307,7 @@ impl Job {
 
     /// Returns the ways in which the job's output differs from the table whose changes it reads.
     pub(crate) fn change_stream_warnings(&self) -> Vec<String> {
-        let Input::Kafka(topic) = &self.source.input else { return Vec::new() };
+        let Some(topic) = self.source.kafka() else { return Vec::new() };
         let mut columns = self.source.columns.iter().zip(&topic.taken);
         let Some((marker, _)) = columns.find(|(_, part)| **part == Taken::Deleted) else { return Vec::new() };
         let marker = &marker.name;
@@ -339,9 +337,9 @@ impl Job {
             ),
         }
 
-        match &self.sink.target {
-            SinkTarget::Postgres(table) if table.delete_when.is_some() => {}
-            SinkTarget::Postgres(table) if !table.key.is_empty() => warnings.push(format!(
+        match self.sink.postgres() {
+            Some(table) if table.delete_when.is_some() => {}
+            Some(table) if !table.key.is_empty() => warnings.push(format!(
                 "sink: deleted rows stay in the table, with nulls beside their key; set `delete_when = \"{marker}\"`"
             )),
             _ if !self.keeps_column(marker) => warnings

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::SchemaRegistry;
+use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Job, SinkTarget};
 use crate::language::value::{Column, Type, scaled_decimal};
 
 /// The most that Spark, Flink and Parquet read.
@@ -93,7 +93,7 @@ impl AvroOutput {
 impl Job {
     /// Returns a line of the plan for each Avro schema of the output.
     pub(crate) fn describe_output_schemas(&self) -> Vec<(&'static str, String)> {
-        let SinkTarget::Kafka(target) = &self.sink.target else { return Vec::new() };
+        let Some(target) = self.sink.kafka() else { return Vec::new() };
         let Some(output) = &target.avro else { return Vec::new() };
         let columns = self.output_columns();
 

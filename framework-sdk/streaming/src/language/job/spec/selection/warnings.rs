@@ -3,7 +3,7 @@
 use toml::Table;
 
 use crate::language::job::expr::{Operator, quote_name};
-use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkTarget, Window};
+use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkCapability, Window};
 
 const WEEK_MS: i64 = 7 * 86_400_000;
 
@@ -33,11 +33,7 @@ impl Job {
 
     /// Returns the output columns by which a row replaces an earlier one in the sink.
     fn list_sink_key(&self) -> &[String] {
-        match &self.sink.target {
-            SinkTarget::Postgres(table) => &table.key,
-            SinkTarget::Table(key) => key,
-            _ => &[],
-        }
+        if self.sink.has(SinkCapability::Upserts) { self.sink.spec().key() } else { &[] }
     }
 
     /// Returns the warning for a `sink.key` that several groups may share. It is no error, because one key of a group
