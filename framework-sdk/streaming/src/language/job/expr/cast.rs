@@ -47,18 +47,31 @@ fn is_released(kind: Type) -> bool {
     matches!(kind, Type::Text | Type::Int | Type::Decimal | Type::Float | Type::Bool | Type::Time)
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CastError {
+    #[error(
+        "unknown type `{0}`, expected one of {names}, decimal(p,s) with p up to {MAX_PRECISION}, varchar(n), \
+         timestamp(p)",
+        names = Type::ALL_NAMES.join(", ")
+    )]
+    UnknownType(String),
+    #[error(
+        "the unit of an int as a timestamp is ambiguous; use timestamp(3) for milliseconds, time_us for microseconds, \
+         or to_timestamp(…) for seconds"
+    )]
+    AmbiguousUnit,
+    #[error("{from} cannot be cast to {to}")]
+    Impossible { from: Type, to: Type },
+}
+
 impl CastTarget {
     /// Parses a name such as `int` or `decimal(10,2)`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, CastError> {
         let (name, size) = text.strip_suffix(')').and_then(|text| text.split_once('(')).unwrap_or((text, ""));
         let size: Result<Vec<i32>, _> = size.split_terminator(',').map(|part| part.trim().parse()).collect();
-        size.ok().and_then(|size| Self::from_parts(name.trim(), &size)).ok_or_else(|| {
-            format!(
-                "unknown type `{text}`, expected one of {}, decimal(p,s) with p up to {MAX_PRECISION}, varchar(n), \
-                 timestamp(p)",
-                Type::ALL_NAMES.join(", ")
-            )
-        })
+        size.ok()
+            .and_then(|size| Self::from_parts(name.trim(), &size))
+            .ok_or_else(|| CastError::UnknownType(text.to_owned()))
     }
 
     fn from_parts(name: &str, size: &[i32]) -> Option<Self> {
@@ -126,12 +139,10 @@ impl CastTarget {
     }
 
     /// Rejects a cast that would fail for every value.
-    pub(crate) fn check_source(self, from: Type) -> Result<(), String> {
+    pub(crate) fn check_source(self, from: Type) -> Result<(), CastError> {
         let to = self.kind;
         if from == Type::Int && to == Type::TimeMicros && self.size.is_some() {
-            let advice =
-                "use timestamp(3) for milliseconds, time_us for microseconds, or to_timestamp(…) for seconds";
-            return Err(format!("the unit of an int as a timestamp is ambiguous; {advice}"));
+            return Err(CastError::AmbiguousUnit);
         }
 
         let has = |kind: Type| from == kind || to == kind;
@@ -140,7 +151,7 @@ impl CastTarget {
             || has(Type::Json)
             || from.is_time_or_date() && to.is_time_or_date()
             || !has(Type::Date) && !has(Type::Interval);
-        if is_possible { Ok(()) } else { Err(format!("{from} cannot be cast to {to}")) }
+        if is_possible { Ok(()) } else { Err(CastError::Impossible { from, to }) }
     }
 }
 

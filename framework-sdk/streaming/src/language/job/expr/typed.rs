@@ -183,7 +183,7 @@ impl TypedTerm {
         match self.kind {
             // A cast to `decimal` decides the type of the column, even if its operand is one.
             Some(from) if from != to || target.size.is_some() || self.term.has_long_literal() => {
-                target.check_source(from).map_err(ParseError)?;
+                target.check_source(from).map_err(|error| ParseError(error.to_string()))?;
                 Ok(Self { term: self.term.convert(Conversion::new(from, to, target.size)), kind: Some(to) })
             }
             _ => Ok(Self { kind: Some(to), ..self }),

@@ -339,7 +339,7 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column], context: &Cont
             None => target.check_source(from).map(|()| target),
         }
     });
-    let target = target.map_err(|message| section.report("cast", message)).unwrap_or(from.into());
+    let target = target.map_err(|error| section.report("cast", error.to_string())).unwrap_or(from.into());
 
     let kind = context.choose_cast_type(from, target);
     let zone = found.and_then(|input| context.find_cast_zone(input, kind));

@@ -124,6 +124,15 @@ const FUNCTIONS: [(&str, AggregateFunction); 26] = [
     ("string_agg_distinct", AggregateFunction::StringAggDistinct),
 ];
 
+/// A column whose type an aggregate function does not take.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InputTypeError {
+    #[error("`sum` and `avg` need a numeric column, not {0}")]
+    NotSummable(Type),
+    #[error("`{}` needs {expected} column, not {input}", function.name())]
+    Unexpected { function: AggregateFunction, expected: &'static str, input: Type },
+}
+
 impl AggregateFunction {
     pub(crate) fn from_name(name: &str) -> Option<Self> {
         FUNCTIONS.iter().find(|(known, _)| *known == name).map(|(_, function)| *function)
@@ -142,7 +151,7 @@ impl AggregateFunction {
     ///
     /// # Errors
     /// What the function needs, if it takes no such values.
-    pub(crate) fn result_type(self, input: Type) -> Result<Type, String> {
+    pub(crate) fn result_type(self, input: Type) -> Result<Type, InputTypeError> {
         let expected = match self {
             Self::Count | Self::CountDistinct => return Ok(Type::Int),
             Self::StringAgg | Self::StringAggDistinct => return Ok(Type::Text),
@@ -157,7 +166,7 @@ impl AggregateFunction {
                 if input.is_number() || input == Type::Interval {
                     return Ok(input);
                 }
-                return Err(format!("`sum` and `avg` need a numeric column, not {input}"));
+                return Err(InputTypeError::NotSummable(input));
             }
             Self::BoolAnd | Self::BoolOr if input == Type::Bool => return Ok(input),
             Self::BoolAnd | Self::BoolOr => "a bool",
@@ -167,7 +176,7 @@ impl AggregateFunction {
             Self::PercentileCont if input.is_time_or_date() => return Ok(Type::TimeMicros),
             Self::PercentileCont => "a numeric, time or interval",
         };
-        Err(format!("`{}` needs {expected} column, not {input}", self.name()))
+        Err(InputTypeError::Unexpected { function: self, expected, input })
     }
 }
 

@@ -228,15 +228,26 @@ fn may_have_micros(argument: &TypedTerm) -> bool {
     }
 }
 
+/// What is wrong with an argument. The text follows the argument's name.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::language::job::expr) enum ArgumentError {
+    #[error("is not a text literal")]
+    NotLiteral,
+    #[error("is invalid: {0}")]
+    Invalid(#[from] ParseError),
+    #[error("is {0}")]
+    WrongType(Type),
+}
+
 /// Returns the argument with its implicit conversion, or what is wrong with it.
 pub(in crate::language::job::expr) fn fit_argument(
     mut argument: TypedTerm,
     parameter: &str,
     rules: Rules,
-) -> Result<TypedTerm, String> {
+) -> Result<TypedTerm, ArgumentError> {
     if parameter.starts_with('\'') {
         let is_literal = argument.as_text_literal().is_some();
-        return if is_literal { Ok(argument) } else { Err("is not a text literal".to_owned()) };
+        return if is_literal { Ok(argument) } else { Err(ArgumentError::NotLiteral) };
     }
     if parameter == "array"
         && let Some(json) = argument.as_text_literal().and_then(parse_array_literal)
@@ -251,12 +262,12 @@ pub(in crate::language::job::expr) fn fit_argument(
         "array" => Type::Json,
         name => Type::from_name(name).unwrap_or(Type::Text),
     };
-    argument.coerce(expected, rules).map_err(|error| format!("is invalid: {error}"))?;
+    argument.coerce(expected, rules)?;
 
     match argument.kind {
         Some(Type::Text) if expected == Type::Json => Ok(argument.convert(Type::Json, rules)),
         Some(Type::TimeMicros) if parameter == "time" => Ok(argument),
-        Some(kind) if kind != expected => Err(format!("is {kind}")),
+        Some(kind) if kind != expected => Err(ArgumentError::WrongType(kind)),
         _ => Ok(argument),
     }
 }

@@ -151,7 +151,7 @@ impl Parser<'_> {
             }
         }
 
-        let target = CastTarget::parse(&name).map_err(ParseError)?;
+        let target = CastTarget::parse(&name).map_err(|error| ParseError(error.to_string()))?;
         self.differences.extend(target.find_difference(value.kind));
         Ok(target)
     }
