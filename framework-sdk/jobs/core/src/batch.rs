@@ -3,40 +3,56 @@
 //! A success is final. Every attempt that may have run counts against `retries`, whether it failed or was lost,
 //! unless it was preempted.
 
+mod prepared;
+mod results;
+mod trigger;
+
+use std::collections::BTreeMap;
+
 use tepui_jobs_status::{Counts, JobState, WaitingCause};
 
+pub(crate) use self::prepared::may_prepare;
+pub(crate) use self::results::summarize_results;
+pub(crate) use self::trigger::Trigger;
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::indexes::{FAILED, INDEXES_PER_PAGE, IndexTable, SUCCEEDED};
-use crate::job::{Job, WaitingReason, backoff_ms};
+use crate::job::{WaitingReason, backoff_ms};
+use crate::storage::job::StoredJob;
 use crate::storage::records::{RecordId, RunProgress, RunRecord, StopCause, TaskRecord};
 use crate::tasks::TaskEnd;
 
 /// Runs that a job remembers, including the active ones.
-pub(crate) const MAX_RUNS: usize = 16;
+const MAX_RUNS: usize = 16;
 
-impl Job {
-    pub(crate) fn active_runs(&self) -> impl Iterator<Item = &RunRecord> {
-        self.record.runs.iter().filter(|run| run.is_active())
+#[derive(Default)]
+pub(crate) struct BatchRuns {
+    /// By run, for the active runs and for the latest if it can be rerun.
+    tables: BTreeMap<u64, IndexTable>,
+    /// By launch number.
+    prepared: BTreeMap<u64, TaskRecord>,
+    prepare_until_ms: u64,
+}
+
+impl BatchRuns {
+    pub(crate) fn recover(tables: BTreeMap<u64, IndexTable>) -> Self {
+        Self { tables, ..Self::default() }
     }
 
-    /// Returns the result that counts for a dependent's run: that of the latest run when the dependent's began, or else
-    /// of the first since.
-    pub(crate) fn result_for(&self, started_at_ms: u64) -> JobState {
-        let runs = &self.record.runs;
-        match runs.iter().rfind(|run| run.status.started_at_ms <= started_at_ms).or(runs.first()) {
-            Some(run) if !run.is_active() => run.status.state,
-            None if self.record.stopped || self.is_service() => JobState::Stopped,
-            _ => JobState::Pending,
-        }
+    pub(crate) fn table(&self, run: u64) -> Option<&IndexTable> {
+        self.tables.get(&run)
     }
 
-    pub(crate) fn start_run(&mut self, now_ms: u64, scheduled_at_ms: Option<u64>) {
-        let active: Vec<u64> = self.active_runs().map(|run| run.status.run).collect();
-        self.drop_tables(|run| !active.contains(&run));
+    pub(crate) fn version_to_place(&self, job: &StoredJob) -> u64 {
+        self.next_startable(job).map_or(job.record.version, |(run, _)| run.version)
+    }
 
-        let run = self.record.runs.last().map_or(1, |last| last.status.run + 1);
-        let table = IndexTable::new(self.spec().count);
+    pub(crate) fn start(&mut self, job: &mut StoredJob, now_ms: u64, scheduled_at_ms: Option<u64>) {
+        let active: Vec<u64> = job.active_runs().map(|run| run.status.run).collect();
+        self.drop_tables(job, |run| !active.contains(&run));
+
+        let run = job.record.runs.last().map_or(1, |last| last.status.run + 1);
+        let table = IndexTable::new(job.spec().count);
         let status = RunProgress {
             run,
             state: JobState::Pending,
@@ -46,11 +62,11 @@ impl Job {
             started_at_ms: now_ms,
             finished_at_ms: None,
         };
-        self.index_tables.insert(run, table);
+        self.tables.insert(run, table);
 
-        let version = self.record.version;
-        let released = self.spec().after.is_empty();
-        let runs = &mut self.edit().runs;
+        let version = job.record.version;
+        let released = job.spec().after.is_empty();
+        let runs = &mut job.edit().runs;
         if runs.len() >= MAX_RUNS
             && let Some(oldest) = runs.iter().position(|run| !run.is_active())
         {
@@ -59,61 +75,40 @@ impl Job {
         runs.push(RunRecord { status, version, released, canceled: false, aborted: false });
     }
 
-    pub(crate) fn drop_tables(&mut self, should_drop: impl Fn(u64) -> bool) {
-        for (run, table) in self.index_tables.extract_if(.., |run, _| should_drop(*run)) {
-            self.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run, page }));
+    pub(crate) fn drop_tables(&mut self, job: &mut StoredJob, should_drop: impl Fn(u64) -> bool) {
+        for (run, table) in self.tables.extract_if(.., |run, _| should_drop(*run)) {
+            job.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run, page }));
         }
     }
 
-    pub(crate) fn cancel_runs(&mut self, context: &mut Context) {
-        if self.active_runs().any(|run| !run.canceled) {
-            for run in self.edit().runs.iter_mut().filter(|run| run.is_active()) {
-                run.canceled = true;
-            }
-            self.stop_tasks(context, StopCause::Unwanted, &|_| true);
-        }
-    }
-
-    pub(crate) fn stop_tasks(
+    /// Ends the backoffs that are over. Returns why waiting tasks cannot start, if there are such.
+    pub(crate) fn advance(
         &mut self,
-        context: &mut Context,
-        cause: StopCause,
-        select: &dyn Fn(&TaskRecord) -> bool,
-    ) {
-        let selected = self.tasks.values().filter(|task| select(&task.record));
-        for launch in selected.map(|task| task.record.launch).collect::<Vec<_>>() {
-            self.stop_task(context, launch, cause);
-        }
-    }
+        job: &mut StoredJob,
+        now_ms: u64,
+        deadlines: &mut Deadlines,
+    ) -> Option<WaitingReason> {
+        self.expire_prepared(job, deadlines);
 
-    /// Returns how many tasks can start now.
-    pub(crate) fn advance_batch(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
-        self.finish_runs(context.now_ms);
-        self.trigger_runs(context, deadlines);
-        self.expire_prepared(deadlines);
-
-        let backoffs =
-            self.index_tables.values_mut().filter_map(|table| table.expire_backoffs(context.now_ms));
+        let backoffs = self.tables.values_mut().filter_map(|table| table.expire_backoffs(now_ms));
         for at_ms in backoffs {
             deadlines.add(at_ms);
         }
 
-        let reason = self.active_runs().find_map(|run| self.count_startable(run).err());
-        self.blocked_reason = reason.or(self.blocked_reason.take());
-        self.next_startable_run().map_or(0, |(_, tasks)| tasks)
+        job.active_runs().find_map(|run| self.count_startable(job, run).err())
     }
 
     /// Returns the oldest run with tasks that can start, and their number.
-    pub(crate) fn next_startable_run(&self) -> Option<(&RunRecord, u32)> {
-        self.active_runs()
-            .map(|run| (run, self.count_startable(run).unwrap_or(0)))
+    pub(crate) fn next_startable<'a>(&self, job: &'a StoredJob) -> Option<(&'a RunRecord, u32)> {
+        job.active_runs()
+            .map(|run| (run, self.count_startable(job, run).unwrap_or(0)))
             .find(|(_, tasks)| *tasks > 0)
     }
 
     /// Returns how many tasks of a run can start, or why its waiting tasks cannot.
-    fn count_startable(&self, run: &RunRecord) -> Result<u32, WaitingReason> {
-        let spec = &self.specs[&run.version];
-        let table = &self.index_tables[&run.status.run];
+    fn count_startable(&self, job: &StoredJob, run: &RunRecord) -> Result<u32, WaitingReason> {
+        let spec = &job.specs[&run.version];
+        let table = &self.tables[&run.status.run];
         let Counts { active, waiting, .. } = table.counts();
         let room = spec.max_parallel.unwrap_or(u32::MAX).saturating_sub(active);
         let needed_at_once = if spec.gang { waiting } else { 1 };
@@ -131,13 +126,13 @@ impl Job {
         }
     }
 
-    pub(crate) fn finish_runs(&mut self, now_ms: u64) {
-        let latest = self.record.runs.last().map(|run| run.status.run);
+    pub(crate) fn finish(&mut self, job: &mut StoredJob, now_ms: u64) {
+        let latest = job.record.runs.last().map(|run| run.status.run);
         let mut obsolete = Vec::new();
-        for run in self.record.runs.iter_mut().filter(|run| run.is_active()) {
-            let table = &self.index_tables[&run.status.run];
+        for run in job.record.runs.iter_mut().filter(|run| run.is_active()) {
+            let table = &self.tables[&run.status.run];
             let counts = table.counts();
-            let gang_failed = self.specs[&run.version].gang && counts.failed > 0;
+            let gang_failed = job.specs[&run.version].gang && counts.failed > 0;
             run.status.state = match counts {
                 Counts { active: 1.., .. } => continue,
                 Counts { waiting: 0, failed: 0, .. } => JobState::Succeeded,
@@ -149,18 +144,24 @@ impl Job {
             run.status.counts = Counts { waiting: 0, ..counts };
             run.status.failed_indexes = table.describe_failed();
             run.status.finished_at_ms = Some(now_ms);
-            self.unsaved.insert(RecordId::State);
+            job.unsaved.insert(RecordId::State);
             // Only the latest run can be rerun, and only if it did not succeed. Any other no longer needs its table.
             if run.status.state == JobState::Succeeded || Some(run.status.run) != latest {
                 obsolete.push(run.status.run);
             }
         }
 
-        self.drop_tables(|run| obsolete.contains(&run));
+        self.drop_tables(job, |run| obsolete.contains(&run));
     }
 
-    pub(crate) fn on_attempt_ended(&mut self, context: &mut Context, task: &TaskRecord, outcome: TaskEnd) {
-        let spec = &self.specs[&task.version];
+    pub(crate) fn on_attempt_ended(
+        &mut self,
+        job: &mut StoredJob,
+        context: &mut Context,
+        task: &TaskRecord,
+        outcome: TaskEnd,
+    ) {
+        let spec = &job.specs[&task.version];
         // The result of an index is `SUCCEEDED`, `FAILED`, or the number of failures of one that runs again.
         let (result, delay_ms) = match outcome {
             TaskEnd::Succeeded => (SUCCEEDED, 0),
@@ -170,28 +171,33 @@ impl Job {
             _ => (task.failures + 1, backoff_ms(spec.restart, task.failures)),
         };
 
-        if let Some(table) = self.index_tables.get_mut(&task.run) {
+        if let Some(table) = self.tables.get_mut(&task.run) {
             table.end_attempt(task.index, result, context.now_ms.saturating_add(delay_ms));
-            self.unsaved.insert(RecordId::Indexes { run: task.run, page: task.index / INDEXES_PER_PAGE });
+            job.unsaved.insert(RecordId::Indexes { run: task.run, page: task.index / INDEXES_PER_PAGE });
         }
 
-        self.demand.renewed |= spec.max_per_agent.is_some();
+        job.renews_offers |= spec.max_per_agent.is_some();
         if spec.gang && result != SUCCEEDED && task.stop.is_none() {
             // The rest of a preempted gang uses no retry either, however its tasks end.
             let cause = if outcome == TaskEnd::Preempted { StopCause::Unwanted } else { StopCause::Gang };
-            self.stop_tasks(context, cause, &|other| other.run == task.run);
+            job.stop_tasks(context, cause, &|other| other.run == task.run);
         }
     }
 
-    /// Reopens the latest run for its unsuccessful indexes, or for the selected ones.
-    pub(crate) fn rerun(&mut self, now_ms: u64, selected: &[u32]) -> Result<(), Rejection> {
+    /// Reopens the latest run for its unsuccessful indexes, or for the selected ones. Returns its number.
+    pub(crate) fn rerun(
+        &mut self,
+        job: &mut StoredJob,
+        now_ms: u64,
+        selected: &[u32],
+    ) -> Result<u64, Rejection> {
         let conflict =
-            |problem: &str| Err(Rejection::Conflict(format!("cannot rerun job '{}': {problem}", self.name)));
-        let Some(run) = self.record.runs.last_mut() else { return conflict("it has no batch run") };
+            |problem: &str| Err(Rejection::Conflict(format!("cannot rerun job '{}': {problem}", job.name)));
+        let Some(run) = job.record.runs.last_mut() else { return conflict("it has no batch run") };
         if run.is_active() {
             return conflict("its latest run is in progress; wait for it or stop it");
         }
-        let Some(table) = self.index_tables.get_mut(&run.status.run) else {
+        let Some(table) = self.tables.get_mut(&run.status.run) else {
             return conflict("every index succeeded");
         };
 
@@ -203,7 +209,7 @@ impl Job {
                 if *index < count { "succeeded" } else { "does not exist" }
             ));
         }
-        if self.specs[&run.version].gang && !selected.is_empty() {
+        if job.specs[&run.version].gang && !selected.is_empty() {
             return conflict("a gang starts as a whole; omit the indexes");
         }
 
@@ -217,17 +223,16 @@ impl Job {
             table.set(*index, 0);
         }
         table.rewind();
-        self.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run: run.status.run, page }));
+        job.unsaved.extend(table.pages().map(|page| RecordId::Indexes { run: run.status.run, page }));
 
         run.canceled = false;
         run.aborted = false;
         run.status.finished_at_ms = None;
         run.status.started_at_ms = now_ms;
         let number = run.status.run;
-        self.record_remaining_exit(number);
 
         // A stopped schedule stays stopped.
-        self.edit().stopped &= self.spec().schedule.is_some();
-        Ok(())
+        job.edit().stopped &= job.spec().schedule.is_some();
+        Ok(number)
     }
 }

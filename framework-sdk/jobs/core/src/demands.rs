@@ -104,9 +104,9 @@ impl StatedDemands {
 
         // The list is bounded, and a service that replaces a lost instance must be on it.
         let mut jobs: Vec<&Job> = queue.collect();
-        jobs.sort_by_key(|job| (job.spec().kind != JobKind::Service, job.spec().per_agent));
+        jobs.sort_by_key(|job| (job.stored.spec().kind != JobKind::Service, job.stored.spec().per_agent));
         for job in jobs {
-            let is_gang = job.specs[&job.version_to_place()].gang;
+            let is_gang = job.spec_to_place().gang;
             self.has_gang |= is_gang;
             if self.was_store_full || !list.add_job(job) {
                 let reliance = if is_gang { Reliance::AllAtOnce } else { Reliance::OneByOne };
@@ -157,29 +157,30 @@ impl<'a> DemandList<'a> {
 
     /// Adds a job's demands. Returns whether they cover all that the job wants from offers.
     fn add_job(&mut self, job: &Job) -> bool {
-        if job.record.purge || self.requests.len() >= MAX_DEMANDS {
+        if job.stored.record.purge || self.requests.len() >= MAX_DEMANDS {
             return false;
         }
 
-        let spec = &job.specs[&job.version_to_place()];
+        let spec = job.spec_to_place();
         if spec.task.constraints.iter().any(|constraint| constraint.to_string().len() > MAX_CONSTRAINT_BYTES)
         {
             return false;
         }
 
+        let Job { stored, service, placement, .. } = job;
         let mut excluded = self.find_excluded_agents(job, spec);
-        excluded.extend(job.list_avoided_agents(&mut self.expiries));
+        excluded.extend(placement.failures.list_avoided(stored.record.version, service, &mut self.expiries));
         // Only ordinary offers show which agents exist.
         let mut is_covered = !spec.per_agent;
         let mut unpinned = job.demand.tasks;
 
-        for (index, pin) in job.service.wanted.iter().filter_map(|index| job.pins.get_key_value(index)) {
+        for (index, pin) in service.wanted.iter().filter_map(|index| stored.pins.get_key_value(index)) {
             unpinned = unpinned.saturating_sub(1);
-            let spec = job.spec_to_start(*index);
-            let name = job.demand_name(Some(*index), &pin.agent);
-            let request = match job.split_need(*index) {
-                Some((reserved, lacking)) if pin.created => {
-                    build_rest_request(spec, name, &reserved, &lacking)
+            let spec = service.vacancies.spec_to_start(stored, *index);
+            let name = stored.demand_name(Some(*index), &pin.agent);
+            let request = match stored.owners.get(index) {
+                Some(owner) if pin.created => {
+                    build_rest_request(spec, name, &owner.record.held, &owner.find_lacking(&spec.task))
                 }
                 _ => build_request(spec, name, 1, !pin.created),
             };
@@ -190,9 +191,11 @@ impl<'a> DemandList<'a> {
         }
 
         // A port alone cannot be demanded, and without a demand only an ordinary offer answers an inquiry.
-        is_covered &= !job.has_inquiries();
-        for (task, reserved, lacking) in job.list_additional_needs(self.context) {
-            let request = build_rest_request(spec, job.name_instance_demand(task.index), &reserved, &lacking);
+        is_covered &= placement.inquiries.is_empty();
+        let additional = placement.inquiries.list_additional_needs(stored, &placement.ports, self.context);
+        for (task, reserved, lacking) in additional {
+            let request =
+                build_rest_request(spec, stored.name_instance_demand(task.index), &reserved, &lacking);
             if request.resources.iter().any(|resource| resource.scalar.is_some()) {
                 self.push(job, pin_to(request, &task.agent));
             }
@@ -201,7 +204,7 @@ impl<'a> DemandList<'a> {
         let mut room = MAX_UNCOVERED_AGENTS;
         for (agent, until_ms) in &job.demand.uncovered {
             if room > 0 && !excluded.contains(agent.as_str()) && !self.expiries.is_due(*until_ms) {
-                let request = build_request(spec, job.demand_name(None, agent), 1, true);
+                let request = build_request(spec, stored.demand_name(None, agent), 1, true);
                 self.push(job, pin_to(request, agent));
                 room -= 1;
             }
@@ -209,17 +212,18 @@ impl<'a> DemandList<'a> {
 
         if unpinned > 0 {
             // A demand has one size, so an index that is restored leaves the others to ordinary offers.
-            let restored = job.version_to_restore().map(|version| &job.specs[&version]);
+            let restored = service.vacancies.version_to_restore(stored, &service.wanted);
+            let restored = restored.map(|version| &*stored.specs[&version]);
             is_covered &= restored.is_none();
             let spec = restored.unwrap_or(spec);
 
-            let mut request = build_request(spec, job.name.to_string(), unpinned, true);
+            let mut request = build_request(spec, stored.name.to_string(), unpinned, true);
             let demand = request.tepui_demand.get_or_insert_default();
             demand.max_per_agent = spec
                 .max_per_agent
                 .map(|max| max - count_most_tasks(job, &excluded).min(max.saturating_sub(1)));
             // Each offer must be compared with the others, and a host has a fixed port once.
-            if job.spread_stage().is_some() || !spec.task.fixed_ports.is_empty() {
+            if placement.spread.stage().is_some() || !spec.task.fixed_ports.is_empty() {
                 demand.max_per_agent = Some(1);
             }
             demand.excluded_agent_ids =
@@ -235,9 +239,9 @@ impl<'a> DemandList<'a> {
         'a: 'b,
     {
         let mut excluded: BTreeSet<&str> = self.closed.clone();
-        excluded.extend(job.list_port_conflicts(self.context, spec));
-        if job.spread_stage() == Some(SpreadStage::UnseenAgents) {
-            excluded.extend(job.pins.values().map(|pin| pin.agent.as_str()));
+        excluded.extend(job.placement.ports.list_conflicts(self.context, spec));
+        if job.placement.spread.stage() == Some(SpreadStage::UnseenAgents) {
+            excluded.extend(job.stored.pins.values().map(|pin| pin.agent.as_str()));
         }
         let Some(max) = spec.max_per_agent else { return excluded };
 
@@ -262,13 +266,13 @@ impl<'a> DemandList<'a> {
 
 fn count_tasks_by_agent(job: &Job) -> BTreeMap<&str, u32> {
     let mut counts = BTreeMap::new();
-    if job.placement.owners.is_empty() {
-        for task in job.tasks.values() {
+    if job.stored.owners.is_empty() {
+        for task in job.stored.tasks.values() {
             *counts.entry(task.record.agent.as_str()).or_default() += 1;
         }
     } else {
         // An instance with volumes keeps its place between tasks.
-        for pin in job.pins.values() {
+        for pin in job.stored.pins.values() {
             *counts.entry(pin.agent.as_str()).or_default() += 1;
         }
     }
@@ -345,19 +349,4 @@ pub(crate) fn task_traits(spec: &JobSpec, run: u64, demand: String) -> TaskTrait
     traits.gang = spec.gang.then(|| format!("{}.{run}", spec.name));
     traits.demand = Some(demand);
     traits
-}
-
-impl Job {
-    pub(crate) fn name_instance_demand(&self, index: u32) -> String {
-        format!("{}.{index}", self.name)
-    }
-
-    /// Returns the demand that a task with this index on this agent meets.
-    pub(crate) fn demand_name(&self, index: Option<u32>, agent: &str) -> String {
-        match index.filter(|index| self.pins.contains_key(index)) {
-            Some(index) => self.name_instance_demand(index),
-            None if self.spec().per_agent => format!("{}.{agent}", self.name),
-            None => self.name.to_string(),
-        }
-    }
 }

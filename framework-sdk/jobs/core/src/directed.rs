@@ -45,12 +45,14 @@ impl JobScheduler {
         for (demand, mut pool) in std::mem::take(&mut self.directed.0) {
             self.review_pool(&mut pool, OfferScope::Directed(&demand));
             let job = self.jobs.get_mut(job_of_demand(&demand));
-            if let Some(job) = job.filter(|job| job.demand.key.is_some() && !job.record.purge && !is_full) {
-                let placed = job.place_directed(&mut self.context, &mut pool, &demand);
+            if let Some(job) =
+                job.filter(|job| job.demand.key.is_some() && !job.stored.record.purge && !is_full)
+            {
+                let placed = job.plan_and_launch(&mut self.context, &mut pool, usize::MAX, Some(&demand));
                 if placed > 0 {
-                    self.changed.insert(job.name.clone());
+                    self.changed.insert(job.stored.name.clone());
                     self.stated.repeat();
-                } else if job.specs[&job.version_to_place()].gang && pool.is_held(self.context.now_ms) {
+                } else if job.spec_to_place().gang && pool.is_held(self.context.now_ms) {
                     // The offers for a large gang arrive in several events.
                     self.directed.0.insert(demand, pool);
                     // A job that the review left changed would make the next poll due at once, which reviews again.

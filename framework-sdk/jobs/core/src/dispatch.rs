@@ -12,6 +12,7 @@ use crate::scheduler::JobScheduler;
 use crate::service::StartGate;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
+use crate::volumes::find_volume_conflict;
 use crate::volumes::messages::{InstanceVolumes, TransferStep};
 
 const JOBS_PER_PAGE: usize = 250;
@@ -43,13 +44,13 @@ impl JobScheduler {
             Command::Status { name, index } => {
                 let job = self.jobs.get(name.as_str()).ok_or_else(|| not_found(&name))?;
                 let mut status = job.describe(&self.context, index);
-                status.dependents = self.list_dependents(job);
+                status.dependents = self.list_dependents(&job.stored);
                 Ok(Response::Status(Box::new(status)))
             }
             Command::Watch { name } => {
                 let job = self.jobs.get_mut(name.as_str()).ok_or_else(|| not_found(&name))?;
-                job.note_waiter(self.context.now_ms);
-                let name = job.name.clone();
+                job.expiry.note_waiter(&job.stored, self.context.now_ms);
+                let name = job.stored.name.clone();
                 self.update_expiry(&name);
                 Ok(Response::Status(Box::new(self.jobs[&name].describe(&self.context, None))))
             }
@@ -67,7 +68,7 @@ impl JobScheduler {
                 if self.find_request(&spec.name, key).is_none() {
                     self.validate_spec(&spec)?;
                     let name = JobName::from(spec.name.as_str());
-                    self.jobs.entry(name.clone()).or_insert_with(|| Box::new(Job { name, ..Job::default() }));
+                    self.jobs.entry(name.clone()).or_insert_with(|| Box::new(Job::new(name)));
                 }
                 self.apply(&spec.name, key, &|job, context| Ok(job.submit(context, &spec)))
             }
@@ -94,19 +95,16 @@ impl JobScheduler {
             }
             Command::Restart { name } => self.apply(&name, key, &|job, context| {
                 job.require_running_service()?;
-                job.begin_restart(context).map(|()| true)
+                job.service.begin_restart(&mut job.stored, context).map(|()| true)
             }),
             Command::Rerun { name, indexes } => {
-                self.apply(&name, key, &|job, context| match job.record.purge {
-                    true => Err(being_purged(&name)),
-                    false => job.rerun(context.now_ms, &indexes).map(|()| true),
-                })
+                self.apply(&name, key, &|job, context| job.rerun(context.now_ms, &indexes))
             }
         }
     }
 
     fn list_volumes(&self, after: &str) -> Vec<InstanceVolumes> {
-        let all = self.jobs.values().flat_map(|job| job.list_volumes());
+        let all = self.jobs.values().flat_map(|job| job.transfers.list_volumes(&job.stored));
         let mut page: Vec<_> = all.filter(|volumes| volumes.location.id.as_str() > after).collect();
         page.sort_by(|left, right| left.location.id.cmp(&right.location.id));
         page.truncate(VOLUMES_PER_PAGE);
@@ -122,22 +120,34 @@ impl JobScheduler {
         key: Option<u64>,
     ) -> Result<Response, Rejection> {
         let job = self.jobs.get_mut(name).ok_or_else(|| not_found(name))?;
-        self.changed.insert(job.name.clone());
+        self.changed.insert(job.stored.name.clone());
 
         let context = &mut self.context;
+        let Job { stored, transfers, service, .. } = &mut **job;
+        let blocked = service.holds.blocked();
         let status = match step {
-            TransferStep::Begin(_) if job.record.purge => Err(being_purged(name)),
-            TransferStep::Begin(kind) => job.begin_transfer(context, index, id, kind),
-            TransferStep::Renew => job.renew_transfer(context, index, id),
-            TransferStep::Retry { target } => job.retry_transfer(context, index, id, &target),
+            TransferStep::Begin(_) if stored.record.purge => Err(being_purged(name)),
+            TransferStep::Begin(kind) => transfers.begin(stored, blocked, context, index, id, kind),
+            TransferStep::Renew => transfers.renew(stored, blocked, context, index, id),
+            TransferStep::Retry { target } => transfers.retry(stored, blocked, context, index, id, &target),
             TransferStep::Commit(seen) => {
-                return self.apply(name, key, &|job, context| job.commit_transfer(context, index, id, &seen));
+                return self.apply(name, key, &|job, context| {
+                    let has_moved = job.transfers.commit(&mut job.stored, context, index, id, &seen)?;
+                    if has_moved {
+                        job.service.vacancies.end_backoff(index);
+                    }
+                    Ok(has_moved)
+                });
             }
             TransferStep::Cancel => {
-                return self.apply(name, None, &|job, context| Ok(job.cancel_transfer(context, index, id)));
+                return self.apply(name, None, &|job, context| {
+                    Ok(job.transfers.cancel(&mut job.stored, context, index, id))
+                });
             }
             TransferStep::Forget { volumes } => {
-                return self.apply(name, None, &|job, _| Ok(job.forget_obsolete(&volumes)));
+                return self.apply(name, None, &|job, _| {
+                    Ok(job.transfers.forget_obsolete(&mut job.stored, &volumes))
+                });
             }
         };
         Ok(Response::Transfer(Box::new(status?)))
@@ -145,7 +155,8 @@ impl JobScheduler {
 
     fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
         let key = key?;
-        let requests = self.jobs.get(name).map_or(&self.context.record.purges, |job| &job.record.requests);
+        let requests =
+            self.jobs.get(name).map_or(&self.context.record.purges, |job| &job.stored.record.requests);
         let found = requests.iter().find(|(known, _)| *known == key).map(|(_, applied)| *applied);
         found.or_else(|| self.context.expired_keys.find(name, key))
     }
@@ -157,13 +168,13 @@ impl JobScheduler {
 
         let job = self.jobs.get_mut(name).ok_or_else(|| not_found(name))?;
         let changed = change(job, &mut self.context)?;
-        let run = job.record.runs.last().filter(|run| run.is_active()).map(|run| run.status.run);
-        let applied = Applied { version: job.record.version, run, changed };
+        let run = job.stored.record.runs.last().filter(|run| run.is_active()).map(|run| run.status.run);
+        let applied = Applied { version: job.stored.record.version, run, changed };
 
         if let Some(key) = key {
-            push_bounded(&mut job.edit().requests, (key, applied), MAX_REMEMBERED_REQUESTS);
+            push_bounded(&mut job.stored.edit().requests, (key, applied), MAX_REMEMBERED_REQUESTS);
         }
-        self.changed.insert(job.name.clone());
+        self.changed.insert(job.stored.name.clone());
         Ok(Response::Applied(applied))
     }
 
@@ -178,10 +189,10 @@ impl JobScheduler {
 
         let job = self.jobs.get(spec.name.as_str());
         let volume_conflict = job
-            .filter(|job| job.has_run() || !job.transfers.is_empty())
-            .and_then(|job| job.find_volume_conflict(&self.context.config, spec));
+            .filter(|job| job.stored.has_run() || !job.transfers.is_empty())
+            .and_then(|job| find_volume_conflict(&job.stored, &self.context.config, spec));
 
-        let problem = match job.map(|job| (job, job.spec())) {
+        let problem = match job.map(|job| (&job.stored, job.stored.spec())) {
             Some((job, _)) if job.record.purge => return Err(being_purged(&spec.name)),
             Some((_, old)) if old.kind != spec.kind => {
                 "kind: it cannot change; purge the job first, or use another name"
@@ -223,9 +234,9 @@ impl JobScheduler {
     fn validate_dependencies(&self, spec: &JobSpec) -> Result<(), String> {
         let mut visited = BTreeSet::new();
         // A service that runs no longer needs what it has waited for.
-        let running = self.jobs.get(spec.name.as_str()).filter(|job| job.is_service() && !job.record.stopped);
-        let is_past =
-            |name: &String| running.is_some_and(|job| job.has_run() && job.spec().after.contains(name));
+        let job = self.jobs.get(spec.name.as_str()).map(|job| &job.stored);
+        let running = job.filter(|job| job.is_service() && !job.record.stopped && job.has_run());
+        let is_past = |name: &String| running.is_some_and(|job| job.spec().after.contains(name));
 
         for dependency in &spec.after {
             if self.spec(dependency).is_none() && !is_past(dependency) {
@@ -254,116 +265,122 @@ impl JobScheduler {
 impl Job {
     /// Makes `spec` current, and starts a run if it is an unscheduled batch job. Returns whether anything changed.
     fn submit(&mut self, context: &mut Context, spec: &JobSpec) -> bool {
-        let old = self.specs.get(&self.record.version);
+        let job = &mut self.stored;
+        let old = job.specs.get(&job.record.version);
         let now_ms = context.now_ms;
         let is_new = old.is_none_or(|old| **old != *spec);
-        let was_stopped = self.record.stopped;
+        let was_stopped = job.record.stopped;
         let reschedules = was_stopped || old.is_none_or(|old| old.schedule != spec.schedule);
-        let retries = self.record.failed_version == Some(self.record.version);
-        let changed = is_new || retries || self.record.stopped || self.record.count != spec.count;
+        let retries = job.record.failed_version == Some(job.record.version);
+        let changed = is_new || retries || job.record.stopped || job.record.count != spec.count;
 
         if changed {
-            let mut version = self.record.version;
+            let mut version = job.record.version;
             if is_new {
-                self.keep_serving_version();
-                version = self.record.last_version + 1;
-                self.record.last_version = version;
-                self.specs.insert(version, Box::new(spec.clone()));
-                self.unsaved.insert(RecordId::Spec { version });
+                self.service.rollout.keep_serving_version(job);
+                version = job.record.last_version + 1;
+                job.record.last_version = version;
+                job.specs.insert(version, Box::new(spec.clone()));
+                job.unsaved.insert(RecordId::Spec { version });
                 // Charged at once, because many commands can share a commit.
-                context.store.account(&RecordId::Spec { version }.key(&self.name), Some(spec.encode().len()));
+                context.store.account(&RecordId::Spec { version }.key(&job.name), Some(spec.encode().len()));
             }
 
-            if std::mem::take(&mut self.record.stopped)
+            if std::mem::take(&mut job.record.stopped)
                 && spec.kind == JobKind::Service
                 && !spec.after.is_empty()
             {
-                self.set_gate(StartGate::Closed);
+                self.service.gate.set(job, StartGate::Closed);
             }
-            self.record.count = spec.count;
-            self.switch_version(now_ms, version);
-            self.log(now_ms, &format!("version {version} was submitted"));
+            job.record.count = spec.count;
+            self.service.switch_version(job, now_ms, version);
+            job.log(now_ms, &format!("version {version} was submitted"));
         }
         if reschedules {
-            self.start_schedule(now_ms, was_stopped);
+            self.trigger.start(job, now_ms, was_stopped);
         }
 
-        let starts =
-            spec.kind == JobKind::Batch && spec.schedule.is_none() && self.active_runs().count() == 0;
+        let starts = spec.kind == JobKind::Batch && spec.schedule.is_none() && job.active_runs().count() == 0;
         if starts {
-            self.start_run(now_ms, None);
+            self.runs.start(job, now_ms, None);
         }
         changed || starts
     }
 
     fn stop(&mut self, context: &mut Context, purge: bool) -> bool {
-        let changed = !self.record.stopped
-            || (purge && !self.record.purge)
-            || self.active_runs().any(|run| !run.canceled);
+        let job = &mut self.stored;
+        let changed =
+            !job.record.stopped || (purge && !job.record.purge) || job.active_runs().any(|run| !run.canceled);
         if changed {
-            self.edit().stopped = true;
-            self.edit().purge |= purge;
-            self.next_run_at_ms = None;
-            self.set_restart(None);
-            self.set_repair(false);
-            self.set_gate(StartGate::Initial);
-            self.endpoints_changed = true;
-            self.cancel_runs(context);
-            self.log(context.now_ms, "stopped");
+            job.edit().stopped = true;
+            job.edit().purge |= purge;
+            self.trigger.stop();
+            job.set_restart(None);
+            self.service.vacancies.set_repair(job, false);
+            self.service.gate.set(job, StartGate::Initial);
+            job.endpoints_changed = true;
+            job.cancel_runs(context);
+            job.log(context.now_ms, "stopped");
         }
         changed
     }
 
     fn require_running_service(&self) -> Result<(), Rejection> {
-        let problem = match self.is_service() {
+        let problem = match self.stored.is_service() {
             false => "is not a service",
-            true if self.record.stopped => "is stopped; run its file to start it",
+            true if self.stored.record.stopped => "is stopped; run its file to start it",
             true => return Ok(()),
         };
-        Err(Rejection::Conflict(format!("job '{}' {problem}", self.name)))
+        Err(Rejection::Conflict(format!("job '{}' {problem}", self.stored.name)))
     }
 
     fn scale(&mut self, now_ms: u64, count: u32) -> Result<bool, Rejection> {
         self.require_running_service()?;
-        if self.spec().per_agent {
+        if self.stored.spec().per_agent {
             return Err(Rejection::Conflict(format!(
                 "job '{}' has one instance on each agent, not a count",
-                self.name
+                self.stored.name
             )));
         }
         if count > MAX_SERVICE_COUNT {
             return Err(Rejection::Invalid(format!("a service has at most {MAX_SERVICE_COUNT} instances")));
         }
 
-        let before = std::mem::replace(&mut self.edit().count, count);
-        self.edit().stable_count = count;
+        let before = std::mem::replace(&mut self.stored.edit().count, count);
+        self.stored.edit().stable_count = count;
         if before != count {
-            self.log(now_ms, &format!("scaled from {before} to {count}"));
+            self.stored.log(now_ms, &format!("scaled from {before} to {count}"));
         }
         Ok(before != count)
     }
 
-    pub(crate) fn find_rollback_target(&self) -> Option<u64> {
-        let record = &self.record;
-        record.stable_version.filter(|stable| *stable != record.version).or(record.previous_version)
-    }
-
     fn roll_back(&mut self, now_ms: u64) -> Result<bool, Rejection> {
         self.require_running_service()?;
-        let current = self.record.version;
-        let Some(target) = self.find_rollback_target() else {
+        let job = &mut self.stored;
+        let current = job.record.version;
+        let Some(target) = job.find_rollback_target() else {
             return Err(Rejection::Conflict(format!(
                 "job '{}' has no earlier version that was healthy",
-                self.name
+                job.name
             )));
         };
 
         // A rollback restores a count that the update lowered, and never removes instances.
-        if self.specs[&target].count > self.spec().count {
-            self.edit().count = self.specs[&target].count.max(self.record.count);
+        if job.specs[&target].count > job.spec().count {
+            job.edit().count = job.specs[&target].count.max(job.record.count);
         }
-        self.switch_version(now_ms, target);
-        self.log(now_ms, &format!("rolling back from version {current} to version {target}"));
+        self.service.switch_version(job, now_ms, target);
+        job.log(now_ms, &format!("rolling back from version {current} to version {target}"));
+        Ok(true)
+    }
+
+    fn rerun(&mut self, now_ms: u64, indexes: &[u32]) -> Result<bool, Rejection> {
+        if self.stored.record.purge {
+            return Err(being_purged(&self.stored.name));
+        }
+
+        let run = self.runs.rerun(&mut self.stored, now_ms, indexes)?;
+        self.exits.record_remaining_exit(&mut self.stored, &self.runs, run);
         Ok(true)
     }
 }

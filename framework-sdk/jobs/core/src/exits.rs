@@ -7,8 +7,9 @@ use tepui_jobs_status::JobState;
 use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::v1::TaskStatus;
 
+use crate::batch::BatchRuns;
 use crate::indexes::FAILED;
-use crate::job::Job;
+use crate::storage::job::StoredJob;
 use crate::storage::records::{RecordId, RunRecord, StopCause, StoredTask, TaskRecord};
 use crate::tasks::parse_task_id;
 
@@ -69,6 +70,58 @@ impl ExitRecord {
         let entry = self.runs.iter().find(|(key, _)| *key == to_key(run));
         entry.map(|(_, exit)| *exit).unwrap_or_default()
     }
+
+    /// Records the exit of an attempt that has not succeeded, once the history and the index table have its end.
+    pub(crate) fn record_exit(
+        &mut self,
+        job: &mut StoredJob,
+        runs: &BatchRuns,
+        task: &TaskRecord,
+        exit: Exit,
+    ) {
+        if exit == Exit::default() {
+            return;
+        }
+
+        let history = &job.record.terminated;
+        self.tasks.retain(|(launch, _)| history.iter().any(|task| find_launch(task) == Some(*launch)));
+        self.tasks.push((task.launch, exit));
+        job.unsaved.insert(RecordId::Exits);
+
+        let is_canceled = job.active_runs().any(|run| run.status.run == task.run && run.canceled);
+        let is_last_attempt = is_canceled || has_index_failed(runs, task.run, task.index);
+        // The rest of a gang is killed because of the task that has failed.
+        if is_last_attempt && task.stop != Some(StopCause::Gang) {
+            self.record_run_exit(job, task.run, exit);
+        }
+    }
+
+    /// Gives a run that was reopened for some indexes the exit of a failed one that does not run again.
+    pub(crate) fn record_remaining_exit(&mut self, job: &mut StoredJob, runs: &BatchRuns, run: u64) {
+        let prefix = format!("{}.{run}.", job.name);
+        let remaining = job.record.terminated.iter().rfind(|task| {
+            task.state == "failed"
+                && task.task_id.starts_with(&prefix)
+                && has_index_failed(runs, run, task.index)
+        });
+        if let Some(task) = remaining {
+            let exit = self.find_for_task(task);
+            self.record_run_exit(job, run, exit);
+        }
+    }
+
+    /// Keeps the first error of a run.
+    fn record_run_exit(&mut self, job: &mut StoredJob, number: u64, exit: Exit) {
+        let runs = &job.record.runs;
+        let Some(key) = runs.iter().map(to_key).find(|(run, _)| *run == number) else { return };
+        if !exit.is_error() || self.runs.iter().any(|(known, _)| *known == key) {
+            return;
+        }
+
+        self.runs.retain(|(known, _)| runs.iter().any(|run| to_key(run) == *known));
+        self.runs.push((key, exit));
+        job.unsaved.insert(RecordId::Exits);
+    }
 }
 
 fn find_launch(task: &StoredTask) -> Option<u64> {
@@ -79,54 +132,6 @@ fn to_key(run: &RunRecord) -> RunKey {
     (run.status.run, run.status.started_at_ms)
 }
 
-impl Job {
-    /// Records the exit of an attempt that has not succeeded, once the history and the index table have its end.
-    pub(crate) fn record_exit(&mut self, task: &TaskRecord, exit: Exit) {
-        if exit == Exit::default() {
-            return;
-        }
-
-        let history = &self.record.terminated;
-        self.exits.tasks.retain(|(launch, _)| history.iter().any(|task| find_launch(task) == Some(*launch)));
-        self.exits.tasks.push((task.launch, exit));
-        self.unsaved.insert(RecordId::Exits);
-
-        let is_canceled = self.active_runs().any(|run| run.status.run == task.run && run.canceled);
-        let is_last_attempt = is_canceled || self.has_index_failed(task.run, task.index);
-        // The rest of a gang is killed because of the task that has failed.
-        if is_last_attempt && task.stop != Some(StopCause::Gang) {
-            self.record_run_exit(task.run, exit);
-        }
-    }
-
-    /// Gives a run that was reopened for some indexes the exit of a failed one that does not run again.
-    pub(crate) fn record_remaining_exit(&mut self, run: u64) {
-        let prefix = format!("{}.{run}.", self.name);
-        let remaining = self.record.terminated.iter().rfind(|task| {
-            task.state == "failed"
-                && task.task_id.starts_with(&prefix)
-                && self.has_index_failed(run, task.index)
-        });
-        if let Some(task) = remaining {
-            let exit = self.exits.find_for_task(task);
-            self.record_run_exit(run, exit);
-        }
-    }
-
-    fn has_index_failed(&self, run: u64, index: u32) -> bool {
-        self.index_tables.get(&run).is_some_and(|table| table.get(index) == FAILED)
-    }
-
-    /// Keeps the first error of a run.
-    fn record_run_exit(&mut self, number: u64, exit: Exit) {
-        let runs = &self.record.runs;
-        let Some(key) = runs.iter().map(to_key).find(|(run, _)| *run == number) else { return };
-        if !exit.is_error() || self.exits.runs.iter().any(|(known, _)| *known == key) {
-            return;
-        }
-
-        self.exits.runs.retain(|(known, _)| runs.iter().any(|run| to_key(run) == *known));
-        self.exits.runs.push((key, exit));
-        self.unsaved.insert(RecordId::Exits);
-    }
+fn has_index_failed(runs: &BatchRuns, run: u64, index: u32) -> bool {
+    runs.table(run).is_some_and(|table| table.get(index) == FAILED)
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use crate::command::Command;
 use crate::context::JobName;
 use crate::io::Effect;
-use crate::job::Job;
 use crate::scheduler::JobScheduler;
+use crate::storage::job::StoredJob;
 
 /// How long a job is kept after a client that waits for it has last seen it unfinished.
 const WAITER_TIMEOUT_MS: u64 = 30_000;
@@ -73,31 +73,31 @@ impl Expiries {
     }
 }
 
-impl Job {
+impl JobExpiry {
     /// Notes that a client which waits for the job's end gets its status.
-    pub(crate) fn note_waiter(&mut self, now_ms: u64) {
-        self.expiry.held_until_ms = match self.find_end_ms() {
-            Some(_) => self.expiry.held_until_ms.min(now_ms + OTHER_WAITERS_MS),
+    pub(crate) fn note_waiter(&mut self, job: &StoredJob, now_ms: u64) {
+        self.held_until_ms = match find_end_ms(job) {
+            Some(_) => self.held_until_ms.min(now_ms + OTHER_WAITERS_MS),
             None => now_ms + WAITER_TIMEOUT_MS,
         };
     }
+}
 
-    fn find_end_ms(&self) -> Option<u64> {
-        if self.active_runs().next().is_some() || !self.tasks.is_empty() {
-            return None;
-        }
-        self.record.runs.last()?.status.finished_at_ms
+fn find_end_ms(job: &StoredJob) -> Option<u64> {
+    if job.active_runs().next().is_some() || !job.tasks.is_empty() {
+        return None;
     }
+    job.record.runs.last()?.status.finished_at_ms
+}
 
-    /// Returns the jobs whose results this one has yet to look at. A schedule does so for every run.
-    fn list_needed_jobs(&self) -> BTreeSet<JobName> {
-        let held = self.active_runs().filter(|run| !run.released);
-        let mut specs: Vec<_> = held.map(|run| &*self.specs[&run.version]).collect();
-        if self.awaits_dependencies() || (self.spec().schedule.is_some() && !self.record.stopped) {
-            specs.push(self.spec());
-        }
-        specs.into_iter().flat_map(|spec| &spec.after).map(|name| JobName::from(name.as_str())).collect()
+/// Returns the jobs whose results this one has yet to look at. A schedule does so for every run.
+fn list_needed_jobs(job: &StoredJob, is_gated: bool) -> BTreeSet<JobName> {
+    let held = job.active_runs().filter(|run| !run.released);
+    let mut specs: Vec<_> = held.map(|run| &*job.specs[&run.version]).collect();
+    if is_gated || (job.spec().schedule.is_some() && !job.record.stopped) {
+        specs.push(job.spec());
     }
+    specs.into_iter().flat_map(|spec| &spec.after).map(|name| JobName::from(name.as_str())).collect()
 }
 
 impl JobScheduler {
@@ -106,7 +106,7 @@ impl JobScheduler {
         let Command::Watch { name } = command else { return false };
         let is_deferred = self.watches.len() < MAX_WATCHES && self.may_end_soon(name);
         if is_deferred && let Some(job) = self.jobs.get_mut(name.as_str()) {
-            job.note_waiter(self.context.now_ms);
+            job.expiry.note_waiter(&job.stored, self.context.now_ms);
             self.watches.push(PendingWatch {
                 id,
                 name: name.clone(),
@@ -131,7 +131,7 @@ impl JobScheduler {
     }
 
     fn may_end_soon(&self, name: &str) -> bool {
-        let run = self.jobs.get(name).and_then(|job| job.active_runs().next());
+        let run = self.jobs.get(name).and_then(|job| job.stored.active_runs().next());
         self.context.subscribed_at_ms.is_some()
             && run.is_some_and(|run| self.context.now_ms < run.status.started_at_ms + SHORT_RUN_MS)
     }
@@ -141,7 +141,7 @@ impl JobScheduler {
         let Some(job) = self.jobs.get_mut(name) else { return };
         let expiries = &mut self.expiries;
 
-        let needs = job.list_needed_jobs();
+        let needs = list_needed_jobs(&job.stored, job.service.gate.holds(&job.stored));
         for dependency in needs.symmetric_difference(&job.expiry.needs) {
             let entry = (dependency.clone(), name.clone());
             if needs.contains(dependency) {
@@ -154,12 +154,12 @@ impl JobScheduler {
         job.expiry.needs = needs;
 
         let now_ms = self.context.now_ms;
-        let end_ms = job.find_end_ms();
+        let end_ms = find_end_ms(&job.stored);
         job.expiry.ended_by_ms =
             if end_ms > Some(now_ms) { job.expiry.ended_by_ms.or(Some(now_ms)) } else { None };
 
-        let due_at_ms = match (job.spec().expire_after_ms, job.expiry.ended_by_ms.or(end_ms)) {
-            (Some(after_ms), Some(end_ms)) if !job.record.purge && !expiries.is_needed(name) => {
+        let due_at_ms = match (job.stored.spec().expire_after_ms, job.expiry.ended_by_ms.or(end_ms)) {
+            (Some(after_ms), Some(end_ms)) if !job.stored.record.purge && !expiries.is_needed(name) => {
                 Some(job.expiry.held_until_ms.max(end_ms + after_ms))
             }
             _ => None,
@@ -184,11 +184,11 @@ impl JobScheduler {
             && let Some((_, name)) = self.expiries.due.pop_first()
             && let Some(mut job) = self.jobs.remove(&name)
         {
-            for (key, applied) in &job.record.requests {
+            for (key, applied) in &job.stored.record.requests {
                 context.expired_keys.insert(now_ms, &name, *key, *applied);
             }
             context.set_timer(&name, None, &mut job.timer_ms, None);
-            job.record.purge = true;
+            job.stored.record.purge = true;
             deletions.push(job.take_changes(&context.store));
         }
 

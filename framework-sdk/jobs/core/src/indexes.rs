@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use tepui_jobs_status::Counts;
 use tepui_proto::resources::Ranges;
 
+use crate::storage::records::RecordDefect;
+
 pub(crate) const INDEXES_PER_PAGE: u32 = 8192;
 /// Final results. Any other value is the number of failed attempts of an unfinished index.
 pub(crate) const SUCCEEDED: u16 = u16::MAX;
@@ -141,12 +143,12 @@ impl IndexTable {
         Some(results.chunk_by(u16::eq).map(|equal| (equal.len() as u16, equal[0])).collect())
     }
 
-    pub(crate) fn load_page(&mut self, page: u32, ranges: Vec<(u16, u16)>) -> Result<(), String> {
+    pub(crate) fn load_page(&mut self, page: u32, ranges: Vec<(u16, u16)>) -> Result<(), RecordDefect> {
         let mut indexes = page.saturating_mul(INDEXES_PER_PAGE)..self.count;
         for result in
             ranges.into_iter().flat_map(|(length, result)| std::iter::repeat_n(result, length.into()))
         {
-            self.set(indexes.next().ok_or("it has more indexes than its run")?, result);
+            self.set(indexes.next().ok_or(RecordDefect::ExcessIndexes)?, result);
         }
         Ok(())
     }

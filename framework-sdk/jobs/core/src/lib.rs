@@ -19,9 +19,9 @@ mod expiry;
 mod indexes;
 mod io;
 mod job;
+mod obstacle;
 mod offers;
 mod placement;
-mod results;
 pub mod schedule;
 mod scheduler;
 mod service;
@@ -31,7 +31,6 @@ pub mod task_info;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod trigger;
 mod views;
 mod volumes;
 

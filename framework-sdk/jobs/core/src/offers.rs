@@ -12,6 +12,7 @@ use tepui_proto::v1::offer::{Operation, operation};
 
 use crate::calls;
 use crate::context::{Context, Deadlines};
+use crate::obstacle::Obstacle;
 use crate::placement::{Claim, to_ranges};
 use crate::spec::{TaskTemplate, offer_attributes};
 
@@ -263,7 +264,7 @@ pub(crate) fn select_resources(
     task: &TaskTemplate,
     free: &Resources,
     next_port: u16,
-) -> Result<(Resources, Vec<u16>), String> {
+) -> Result<(Resources, Vec<u16>), Obstacle> {
     let mut selected = Resources::new();
     for (name, needed) in task.scalars() {
         let mut sources: Vec<_> =
@@ -277,8 +278,7 @@ pub(crate) fn select_resources(
             missing -= part;
         }
         if !missing.is_zero() {
-            let unit = if matches!(name, "mem" | "disk") { " MiB" } else { "" };
-            return Err(format!("not enough {name} (a task needs {needed}{unit})"));
+            return Err(Obstacle::Scalar { name: name.to_owned(), needed });
         }
     }
 
@@ -295,7 +295,7 @@ fn select_ports(
     task: &TaskTemplate,
     free: &Resources,
     next_port: u16,
-) -> Result<(Resources, Vec<u16>), String> {
+) -> Result<(Resources, Vec<u16>), Obstacle> {
     if task.fixed_ports.is_empty() {
         return choose_ports(free, task.ports.len(), next_port);
     }
@@ -322,7 +322,7 @@ pub(crate) fn choose_ports(
     free: &Resources,
     count: usize,
     next_port: u16,
-) -> Result<(Resources, Vec<u16>), String> {
+) -> Result<(Resources, Vec<u16>), Obstacle> {
     let mut selected = Resources::new();
     let mut ports = Vec::new();
     for (identity, amount) in usable(free, "ports") {
@@ -340,5 +340,5 @@ pub(crate) fn choose_ports(
         ports.extend(taken);
     }
 
-    if ports.len() < count { Err("not enough ports".to_owned()) } else { Ok((selected, ports)) }
+    if ports.len() < count { Err(Obstacle::Ports) } else { Ok((selected, ports)) }
 }

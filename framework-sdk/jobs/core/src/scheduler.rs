@@ -83,14 +83,14 @@ impl JobScheduler {
     /// Takes back the schedules that a wrong clock has moved ahead. Call it once the masters have confirmed the time.
     pub fn rewind_schedules(&mut self) {
         for job in self.jobs.values_mut() {
-            job.rewind_schedule(self.context.now_ms);
+            job.trigger.rewind(&mut job.stored, self.context.now_ms);
         }
         self.changed.extend(self.jobs.keys().cloned());
     }
 
     /// Returns the current version of a job.
     pub fn spec(&self, name: &str) -> Option<&JobSpec> {
-        self.jobs.get(name).map(|job| job.spec())
+        self.jobs.get(name).map(|job| job.stored.spec())
     }
 
     /// Applies an input. [`Self::poll`] returns the effects.
@@ -234,14 +234,14 @@ impl JobScheduler {
         let state = status.state();
         let (name, index, launch) = parse_task_id(id).unwrap_or_default();
 
-        if let Some(job) =
-            self.jobs.get_mut(name).filter(|job| launch == PROBE_LAUNCH || job.tasks.contains_key(&launch))
+        let job = self.jobs.get_mut(name);
+        if let Some(job) = job.filter(|job| launch == PROBE_LAUNCH || job.stored.tasks.contains_key(&launch))
         {
             match launch {
                 PROBE_LAUNCH => job.on_probe_result(&mut self.context, index, &status),
                 _ => job.on_update(&mut self.context, launch, &status),
             }
-            self.changed.insert(job.name.clone());
+            self.changed.insert(job.stored.name.clone());
         } else if !state.is_terminal() && !state.needs_partition_awareness() {
             // A task that was given up has returned with its agent.
             let task =
@@ -263,11 +263,11 @@ impl JobScheduler {
 
         if let Some(message) = refusal {
             job.end_task(&mut self.context, launch, TaskEnd::Failed, message);
-        } else if let Some(task) = job.tasks.get_mut(&launch) {
+        } else if let Some(task) = job.stored.tasks.get_mut(&launch) {
             task.reconcile_at_ms = self.context.now_ms;
             job.check_task(&mut self.context, launch);
         }
-        self.changed.insert(job.name.clone());
+        self.changed.insert(job.stored.name.clone());
     }
 
     fn on_inverse_offers(&mut self, offers: Vec<v1::InverseOffer>) {
@@ -308,7 +308,7 @@ impl JobScheduler {
         let instances = self.context.instances.range((agent.to_owned(), JobName::default(), 0)..);
         let mut jobs =
             instances.take_while(|(other, ..)| other == agent).filter_map(|(_, name, _)| self.jobs.get(name));
-        jobs.any(|job| job.blocks_drain(&self.context, agent))
+        jobs.any(|job| job.service.holds.blocks_drain(agent, || job.explain_demand(&self.context).is_some()))
     }
 
     fn fire_timers(&mut self) {
@@ -347,7 +347,7 @@ impl JobScheduler {
         let Some(job) = self.jobs.get_mut(name) else { return };
         let before = job.demand.key.clone();
         job.advance(&mut self.context);
-        let renewed = std::mem::take(&mut job.demand.renewed);
+        let renewed = std::mem::take(&mut job.stored.renews_offers);
         if before.is_some() || job.demand.key.is_some() {
             self.stated.mark_stale();
         }
@@ -374,7 +374,7 @@ impl JobScheduler {
 
     /// Releases or fails the job's oldest run that waits for `after`.
     fn check_dependencies(&mut self, name: &JobName) {
-        let Some(job) = self.jobs.get(name) else { return };
+        let Some(job) = self.jobs.get(name).map(|job| &job.stored) else { return };
         let Some(position) = job.record.runs.iter().position(|run| run.is_active() && !run.released) else {
             return;
         };
@@ -383,7 +383,7 @@ impl JobScheduler {
         let mut awaited = None;
         let mut failed = None;
         for dependency in &job.specs[&run.version].after {
-            let other = self.jobs.get(dependency.as_str());
+            let other = self.jobs.get(dependency.as_str()).map(|other| &other.stored);
             match other.map_or(JobState::Failed, |other| other.result_for_dependent(run.status.started_at_ms))
             {
                 JobState::Succeeded => {}
@@ -400,13 +400,13 @@ impl JobScheduler {
 
         let Some(job) = self.jobs.get_mut(name) else { return };
         if let Some(message) = failed {
-            job.edit().runs[position].aborted = true;
-            job.log(self.context.now_ms, &message);
+            job.stored.edit().runs[position].aborted = true;
+            job.stored.log(self.context.now_ms, &message);
         } else if awaited.is_some() {
             job.blocked_reason = awaited.map(WaitingReason::other);
             return;
         } else {
-            job.edit().runs[position].released = true;
+            job.stored.edit().runs[position].released = true;
         }
         self.changed.insert(name.clone());
     }
@@ -449,7 +449,8 @@ impl JobScheduler {
             let mut unfit = BTreeSet::new();
             for (.., name) in &self.queue {
                 // A purge launches nothing, so it needs no budget.
-                let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.record.purge) else {
+                let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.stored.record.purge)
+                else {
                     continue;
                 };
                 if job.demand.skip_if_unfit(&self.context, &self.pool, &unfit) {
@@ -463,10 +464,10 @@ impl JobScheduler {
                 limit = limit.saturating_sub(placed);
                 if placed > 0 {
                     self.stated.repeat();
-                } else if job.spec().per_agent {
+                } else if job.stored.spec().per_agent {
                     self.stated.mark_stale();
                 }
-                if !job.unsaved.is_empty() {
+                if !job.stored.unsaved.is_empty() {
                     self.changed.insert(name.clone());
                 }
             }
@@ -484,7 +485,8 @@ impl JobScheduler {
         self.renew_watched_offers();
 
         let watching = self.context.watch.jobs.iter().filter_map(|name| self.jobs.get(name));
-        let inquiring: Vec<&Job> = watching.filter(|job| job.has_inquiries()).map(|job| &**job).collect();
+        let inquiring: Vec<&Job> =
+            watching.filter(|job| !job.placement.inquiries.is_empty()).map(|job| &**job).collect();
         let queued = self.queue.iter().map(|(.., name)| &*self.jobs[name]);
         let unqueued = inquiring.iter().copied().filter(|job| job.demand.key.is_none());
         self.stated.update(&mut self.context, queued.chain(unqueued));
@@ -541,7 +543,9 @@ impl JobScheduler {
         let Context { outbox, subscribed_at_ms, .. } = &self.context;
         let has_work_left = |name: &JobName| {
             let job = self.jobs.get(name);
-            job.is_some_and(|job| !job.is_service() && (!job.tasks.is_empty() || job.demand.tasks > 0))
+            job.is_some_and(|job| {
+                !job.stored.is_service() && (!job.stored.tasks.is_empty() || job.demand.tasks > 0)
+            })
         };
         let is_progress = !self.unsaved.is_empty() && self.unsaved.iter().all(has_work_left);
         let is_awaited = !outbox.unlisted.is_empty()
@@ -555,10 +559,10 @@ impl JobScheduler {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.unsaved) {
             let Some(job) = self.jobs.get_mut(&name) else { continue };
-            job.prepare_launches(context);
+            job.runs.prepare_launches(&mut job.stored, context);
             changes.push(job.take_changes(&context.store));
             if job.is_purged() {
-                if let Some(request) = job.record.requests.pop_back() {
+                if let Some(request) = job.stored.record.requests.pop_back() {
                     push_bounded(&mut context.record.purges, request, MAX_REMEMBERED_PURGES);
                 }
                 context.set_timer(&name, None, &mut job.timer_ms, None);
@@ -594,7 +598,7 @@ impl JobScheduler {
         self.ready.extend(outbox.effects);
         for (name, launch) in outbox.unlisted {
             let Some(job) = self.jobs.get_mut(&name) else { continue };
-            job.tasks.entry(launch).and_modify(|task| task.unlisted_at_ms = Some(self.context.now_ms));
+            job.stored.tasks.entry(launch).and_modify(|task| task.unlisted_at_ms = Some(self.context.now_ms));
             job.check_task(&mut self.context, launch);
             self.changed.insert(name);
         }

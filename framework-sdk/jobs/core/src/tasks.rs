@@ -7,14 +7,15 @@ use tepui_proto::text::truncate;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{TaskState, TaskStatus};
 
+use crate::batch::may_prepare;
 use crate::calls;
 use crate::context::{Context, Deadlines};
 use crate::exits::Exit;
-use crate::job::{Job, MAX_MESSAGE_BYTES};
-use crate::placement::may_prepare;
+use crate::job::Job;
 use crate::service::is_pinned;
 use crate::spec::{JobKind, JobSpec};
-use crate::storage::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
+use crate::storage::job::MAX_MESSAGE_BYTES;
+use crate::storage::records::{StopCause, TaskRecord};
 use crate::task_info::passes_checks;
 
 /// Interval at which a kill or a reconciliation without effect is repeated.
@@ -124,25 +125,19 @@ fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskEnd> {
 }
 
 impl Job {
-    pub(crate) fn mark_task_unsaved(&mut self, launch: u64) {
-        self.unsaved.insert(RecordId::Tasks { page: launch / TASKS_PER_PAGE });
-    }
-
     /// Returns whether an update says that a Spark driver of this job has exited with an error by itself.
     pub(crate) fn is_failure_of_driver(&self, launch: u64, status: &TaskStatus) -> bool {
+        let task = self.stored.tasks.get(&launch);
         status.state() == TaskState::TaskFailed
-            && self
-                .tasks
-                .get(&launch)
-                .is_some_and(|task| self.specs[&task.record.version].task.spark.is_some())
+            && task.is_some_and(|task| self.stored.specs[&task.record.version].task.spark.is_some())
             && TaskOutcome::of_status(status).cause() == Cause::CommandExited
     }
 
     /// Tracks a new or recovered task.
     pub(crate) fn insert_task(&mut self, context: &mut Context, record: TaskRecord) {
-        let spec = &self.specs[&record.version];
+        let spec = &self.stored.specs[&record.version];
         if spec.kind == JobKind::Service {
-            context.instances.insert((record.agent.clone(), self.name.clone(), record.launch));
+            context.instances.insert((record.agent.clone(), self.stored.name.clone(), record.launch));
         } else {
             *context.batch_usage.entry(record.agent.clone()).or_default() +=
                 &Resources::from_scalars(spec.task.scalars());
@@ -153,7 +148,7 @@ impl Job {
         let reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
         // If an earlier driver has sent the kill, the task is no longer healthy by the time it is confirmed.
         let is_stop_revocable = record.stop.is_some() && !spec.task.persistent_volumes.is_empty();
-        self.tasks.insert(
+        self.stored.tasks.insert(
             launch,
             Box::new(Task {
                 record,
@@ -170,25 +165,25 @@ impl Job {
 
     /// Distrusts every task's state, because updates from the masters are not resent.
     pub(crate) fn reconcile_tasks(&mut self, context: &mut Context) {
-        for (launch, task) in &mut self.tasks {
+        for (launch, task) in &mut self.stored.tasks {
             task.confirmed = false;
             task.kill_at_ms = 0;
             task.reconcile_at_ms =
                 context.now_ms + if task.record.delivered { RECONCILE_DELAY_MS } else { 0 };
-            context.set_timer(&self.name, Some(*launch), &mut task.timer_ms, Some(context.now_ms));
+            context.set_timer(&self.stored.name, Some(*launch), &mut task.timer_ms, Some(context.now_ms));
         }
     }
 
     pub(crate) fn on_update(&mut self, context: &mut Context, launch: u64, status: &TaskStatus) {
         let has_no_substitute = status.state().is_unreachable()
-            && self.is_service()
-            && !is_pinned(self.spec())
-            && !self.tasks.iter().any(|(other, task)| *other != launch && task.is_serving());
+            && self.stored.is_service()
+            && !is_pinned(self.stored.spec())
+            && !self.stored.tasks.iter().any(|(other, task)| *other != launch && task.is_serving());
 
-        let Some(task) = self.tasks.get_mut(&launch) else { return };
+        let Some(task) = self.stored.tasks.get_mut(&launch) else { return };
         // A launch that may have been only prepared is no attempt, whatever has become of its agent.
         let may_be_unsent =
-            may_prepare(&self.specs[&task.record.version]) && is_unknown_launch(&task.record, status);
+            may_prepare(&self.stored.specs[&task.record.version]) && is_unknown_launch(&task.record, status);
         let end = if may_be_unsent { Some(TaskEnd::NotStarted) } else { classify(&task.record, status) };
 
         if let Some(outcome) = end {
@@ -197,7 +192,7 @@ impl Job {
             let cause = status.tepui_preemption.as_deref().map(describe_preemption);
             let cause = if outcome == TaskEnd::Preempted { cause.as_deref() } else { None };
             let message = cause.or(status.message.as_deref()).unwrap_or(status.state().as_str_name());
-            let is_spark = self.specs[&task.record.version].task.spark.is_some();
+            let is_spark = self.stored.specs[&task.record.version].task.spark.is_some();
             if is_spark && status.reason() == Reason::ContainerLimitationMemory {
                 return self.end_task(context, launch, outcome, &format!("{message}; {SPARK_MEMORY_ADVICE}"));
             }
@@ -207,7 +202,7 @@ impl Job {
         let now_ms = context.now_ms;
         let state = status.state();
         let was_listed = task.is_listed();
-        let spec = &self.specs[&task.record.version];
+        let spec = &self.stored.specs[&task.record.version];
 
         task.reconcile_at_ms = now_ms + RETRY_INTERVAL_MS;
         if task.is_unheard() {
@@ -249,48 +244,28 @@ impl Job {
 
         let changed = before != (record.delivered, record.running_at_ms, record.healthy_at_ms);
         let index = record.index;
-        self.endpoints_changed |= was_listed != task.is_listed();
+        self.stored.endpoints_changed |= was_listed != task.is_listed();
         if was_listed && !task.is_listed() {
             task.unhealthy_since_ms = now_ms;
         }
         if changed {
-            self.mark_task_unsaved(launch);
+            self.stored.mark_task_unsaved(launch);
         }
         // Init steps write to the volumes while the task is starting.
         if is_running || state == TaskState::TaskStarting {
-            self.set_volumes_created(index, true);
+            self.stored.set_volumes_created(index, true);
         }
         self.check_task(context, launch);
     }
 
-    pub(crate) fn stop_task(&mut self, context: &mut Context, launch: u64, cause: StopCause) {
-        let Some(task) = self.tasks.get_mut(&launch).filter(|task| task.record.stop.is_none()) else {
-            return;
-        };
-        self.endpoints_changed |= task.is_listed();
-        task.record.stop = Some(cause);
-        context.outbox.unlisted.push((self.name.clone(), launch));
-        self.mark_task_unsaved(launch);
-    }
-
-    /// Returns a task to service during its shutdown delay.
-    pub(crate) fn revoke_stop(&mut self, launch: u64) {
-        let Some(task) = self.tasks.get_mut(&launch) else { return };
-        task.record.stop = None;
-        task.unlisted_at_ms = None;
-        task.is_stop_revocable = false;
-        self.endpoints_changed = true;
-        self.mark_task_unsaved(launch);
-    }
-
     /// Acts on the deadlines of a task that have passed, and arms its timer for the next.
     pub(crate) fn check_task(&mut self, context: &mut Context, launch: u64) {
-        let Some(task) = self.tasks.get_mut(&launch) else { return };
+        let Some(task) = self.stored.tasks.get_mut(&launch) else { return };
         let Some(subscribed_at_ms) = context.subscribed_at_ms else { return };
-        let spec = &self.specs[&task.record.version];
+        let spec = &self.stored.specs[&task.record.version];
         let mut deadlines = Deadlines::new(context.now_ms);
         let reference =
-            || calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
+            || calls::task_reference(format_task_id(&self.stored.name, &task.record), &task.record.agent);
 
         // Give up a task that has been unreachable for `lost_after`, unless its volumes keep it there anyway.
         if task.confirmed
@@ -342,46 +317,50 @@ impl Job {
             deadlines.add(task.kill_at_ms);
         }
 
-        context.set_timer(&self.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
+        context.set_timer(&self.stored.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
     }
 
     /// Forgets a task on an unreachable agent. The masters deliver the kill if the agent returns.
     fn give_up_task(&mut self, context: &mut Context, launch: u64) {
-        let Some(task) = self.tasks.get(&launch) else { return };
-        let reference = calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
+        let Some(task) = self.stored.tasks.get(&launch) else { return };
+        let reference =
+            calls::task_reference(format_task_id(&self.stored.name, &task.record), &task.record.agent);
         context.outbox.effects.push(calls::kill(reference));
         self.end_task(context, launch, TaskEnd::Lost, "its agent is unreachable");
     }
 
     /// Gives up the instances that were kept as a last resort, once another one has been placed.
     pub(crate) fn give_up_replaced(&mut self, context: &mut Context) {
-        if self.tasks.values().all(|task| task.is_unheard() || task.record.stop.is_some()) {
+        if self.stored.tasks.values().all(|task| task.is_unheard() || task.record.stop.is_some()) {
             return;
         }
 
-        let kept = self.tasks.values().filter(|task| task.is_last_resort);
+        let kept = self.stored.tasks.values().filter(|task| task.is_last_resort);
         for launch in kept.map(|task| task.record.launch).collect::<Vec<_>>() {
             self.give_up_task(context, launch);
         }
     }
 
     pub(crate) fn end_task(&mut self, context: &mut Context, launch: u64, outcome: TaskEnd, message: &str) {
-        let Some(mut task) = self.tasks.remove(&launch) else { return };
+        let Some(mut task) = self.stored.tasks.remove(&launch) else { return };
         context.unconfirmed.remove(&launch);
-        context.set_timer(&self.name, Some(launch), &mut task.timer_ms, None);
-        self.mark_task_unsaved(launch);
-        self.endpoints_changed |= task.is_listed();
+        context.set_timer(&self.stored.name, Some(launch), &mut task.timer_ms, None);
+        self.stored.mark_task_unsaved(launch);
+        self.stored.endpoints_changed |= task.is_listed();
         self.remember_task(&task, outcome, message);
-        if outcome == TaskEnd::Preempted && !self.record.stopped {
+        if outcome == TaskEnd::Preempted && !self.stored.record.stopped {
             self.log_preemption(context.now_ms, message);
         }
 
         let record = &task.record;
-        let spec = &self.specs[&task.record.version];
+        let spec = &self.stored.specs[&task.record.version];
         if spec.kind == JobKind::Service {
-            context.instances.remove(&(record.agent.clone(), self.name.clone(), launch));
-            self.note_instance_end(context.now_ms, record, outcome);
-            self.on_instance_ended(context, record, outcome);
+            context.instances.remove(&(record.agent.clone(), self.stored.name.clone(), launch));
+            if outcome != TaskEnd::NotStarted {
+                self.stored.note_possible_data(record.index);
+                self.placement.failures.note_end(&self.stored, context.now_ms, record, outcome);
+            }
+            self.service.on_end(&mut self.stored, context.now_ms, record, outcome);
         } else {
             let usage = context.batch_usage.remove(&record.agent).unwrap_or_default();
             let usage = usage.saturating_sub(&Resources::from_scalars(spec.task.scalars()));
@@ -389,25 +368,25 @@ impl Job {
                 context.batch_usage.insert(record.agent.clone(), usage);
             }
             if outcome == TaskEnd::Succeeded {
-                self.note_success(context.now_ms, &task);
+                self.runs.note_success(&self.stored, context.now_ms, &task);
                 context.freed_slots.on_success(context.now_ms, &task);
             }
-            self.on_attempt_ended(context, record, outcome);
+            self.runs.on_attempt_ended(&mut self.stored, context, record, outcome);
         }
 
         if outcome != TaskEnd::Succeeded {
-            self.record_exit(record, task.exit);
+            self.exits.record_exit(&mut self.stored, &self.runs, record, task.exit);
         }
     }
 
     fn log_preemption(&mut self, now_ms: u64, cause: &str) {
         let message = format!("tasks are queued again: {cause}");
         let message = truncate(&message, MAX_MESSAGE_BYTES);
-        let is_repeated = self.record.events.back().is_some_and(|event| {
+        let is_repeated = self.stored.record.events.back().is_some_and(|event| {
             event.message == message && now_ms < event.at_ms + PREEMPTION_EVENT_INTERVAL_MS
         });
         if !is_repeated {
-            self.log(now_ms, &message);
+            self.stored.log(now_ms, &message);
         }
     }
 
@@ -422,9 +401,9 @@ impl Job {
             (TaskEnd::Failed, None) => ("failed", message),
             (TaskEnd::Lost, None) => ("lost", message),
         };
-        let summary = self.summarize_task(&task.record, state, &truncate(message, MAX_MESSAGE_BYTES));
+        let summary = self.stored.summarize_task(&task.record, state, &truncate(message, MAX_MESSAGE_BYTES));
 
-        let history = &mut self.edit().terminated;
+        let history = &mut self.stored.edit().terminated;
         if history.len() >= MAX_TERMINATED_TASKS {
             // Half of the history is kept for failures, which many successes would otherwise displace.
             let mut older = history.iter().take(MAX_TERMINATED_TASKS / 2 + 1);

@@ -5,7 +5,6 @@
 //! may have written to.
 
 pub(crate) mod messages;
-mod obsolete;
 pub(crate) mod transfers;
 
 use std::collections::BTreeSet;
@@ -22,9 +21,10 @@ use crate::context::{Context, Deadlines};
 use crate::io::Config;
 use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool};
-use crate::placement::Owner;
+use crate::placement::{Owner, probe_vacancies};
 use crate::spec::{JobSpec, PersistentVolume};
-use crate::storage::records::{PINS_PER_PAGE, PinRecord, RecordId, TaskRecord, hash};
+use crate::storage::job::StoredJob;
+use crate::storage::records::{TaskRecord, hash};
 use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 
 /// No task has this launch number. Reconciling it on an agent returns the state of the agent.
@@ -166,37 +166,20 @@ pub(crate) fn destroy_volumes(offer: &mut AgentOffer, id: &str) -> Resources {
 }
 
 impl Job {
-    pub(crate) fn set_pin(&mut self, index: u32, pin: Option<PinRecord>) {
-        if self.placement.owners.remove(&index).is_some() {
-            self.unsaved.insert(RecordId::Reservation { index });
-        }
-        self.pins.remove(&index);
-        self.pins.extend(pin.map(|pin| (index, pin)));
-        self.unsaved.insert(RecordId::Pins { page: index / PINS_PER_PAGE });
-    }
-
-    pub(crate) fn set_volumes_created(&mut self, index: u32, created: bool) {
-        if let Some(pin) =
-            self.pins.get_mut(&index).filter(|pin| pin.volume_id.is_some() && pin.created != created)
-        {
-            pin.created = created;
-            self.unsaved.insert(RecordId::Pins { page: index / PINS_PER_PAGE });
-        }
-    }
-
     /// Drops the pins that hold nothing, and probes the agents of those that wait.
     pub(crate) fn check_pins(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
-        let occupied: BTreeSet<u32> = self.tasks.values().map(|task| task.record.index).collect();
-        let desired = self.desired_indexes();
+        let job = &mut self.stored;
+        let occupied: BTreeSet<u32> = job.tasks.values().map(|task| task.record.index).collect();
+        let desired = job.desired_indexes();
 
         let mut obsolete = Vec::new();
         let mut probes = Vec::new();
-        for (&index, pin) in self.pins.iter().filter(|(index, _)| !occupied.contains(index)) {
-            if pin.volume_id.is_none() && (self.record.stopped || context.is_draining(&pin.agent)) {
+        for (&index, pin) in job.pins.iter().filter(|(index, _)| !occupied.contains(index)) {
+            if pin.volume_id.is_none() && (job.record.stopped || context.is_draining(&pin.agent)) {
                 obsolete.push(index);
-            } else if self.record.purge || desired.contains(&index) || self.holds_reservation(index) {
+            } else if job.record.purge || desired.contains(&index) || job.holds_reservation(index) {
                 let id = format_task_id(
-                    &self.name,
+                    &job.name,
                     &TaskRecord { index, launch: PROBE_LAUNCH, ..Default::default() },
                 );
                 probes.push(calls::task_reference(id + WAITS_SUFFIX, &pin.agent));
@@ -204,82 +187,40 @@ impl Job {
         }
 
         for index in obsolete {
-            self.set_pin(index, None);
+            job.set_pin(index, None);
         }
         if !probes.is_empty()
             && context.subscribed_at_ms.is_some()
             && deadlines.is_due(self.service.check_pins_at_ms)
         {
             context.to_reconcile.extend(probes);
-            self.probe_vacancies(context, desired.difference(&occupied).copied());
+            let vacant = desired.difference(&occupied).copied();
+            probe_vacancies(job, context, vacant.filter(|index| !self.service.vacancies.is_evicted(*index)));
             self.service.check_pins_at_ms = context.now_ms + RETRY_INTERVAL_MS;
             deadlines.add(self.service.check_pins_at_ms);
         }
     }
 
-    pub(crate) fn holds_reservation(&self, index: u32) -> bool {
-        self.placement.owners.get(&index).is_some_and(|owner| !owner.record.held.is_empty())
-    }
-
-    /// Returns why the volumes of a job that has run cannot become those of `spec`.
-    pub(crate) fn find_volume_conflict(&self, config: &Config, spec: &JobSpec) -> Option<String> {
-        let old = &self.spec().task.persistent_volumes;
-        let new = &spec.task.persistent_volumes;
-        if !old.iter().map(|volume| &volume.path).eq(new.iter().map(|volume| &volume.path)) {
-            let problem = "persistent_volumes: they cannot change, apart from growing; \
-                           use another name, or purge it, which deletes their data";
-            return Some(problem.to_owned());
-        }
-
-        for (number, (old, new)) in old.iter().zip(new).enumerate() {
-            let key = format!("persistent_volumes[{number}].size");
-            let size_of = |owner: &Owner| owner.record.volume_sizes_mb.get(number).copied().unwrap_or(0);
-            let mut owners = self.placement.owners.values();
-
-            // A size that no volume has reached yet can be taken back.
-            let largest_mb = owners.clone().map(size_of).max().unwrap_or(0).min(old.size_mb);
-            if new.size_mb < largest_mb {
-                return Some(format!(
-                    "{key}: volume '{}' cannot shrink to {} MiB, because its data may not fit; \
-                     keep at least {largest_mb} MiB, or copy the data to a new job",
-                    new.path, new.size_mb
-                ));
-            }
-
-            // The added disk must be reserved like the volume, which only its creator may do.
-            let creator = format_creator(config);
-            let is_stuck =
-                |owner: &Owner| size_of(owner) < new.size_mb && !owner.record.volume_id.ends_with(&creator);
-            if new.size_mb > old.size_mb && owners.any(is_stuck) {
-                return Some(format!(
-                    "{key}: volume '{}' cannot grow, because another principal created it; \
-                     keep {} MiB, or copy the data to a new job",
-                    new.path, old.size_mb
-                ));
-            }
-        }
-        None
-    }
-
     pub(crate) fn on_probe_result(&mut self, context: &mut Context, index: u32, status: &TaskStatus) {
+        let job = &mut self.stored;
         let agent = status.agent_id.as_ref().map_or("", v1::AgentId::value);
-        let is_vacant = self.tasks.values().all(|task| task.record.index != index);
-        let Some(pin) = self.pins.get_mut(&index).filter(|pin| is_vacant && pin.agent == agent) else {
+        let is_vacant = job.tasks.values().all(|task| task.record.index != index);
+        let Some(pin) = job.pins.get_mut(&index).filter(|pin| is_vacant && pin.agent == agent) else {
             return;
         };
         pin.agent_unknown = matches!(status.state(), TaskState::TaskUnknown | TaskState::TaskGoneByOperator);
         if status.state() == TaskState::TaskUnreachable {
-            self.service.evicted.insert(index);
+            self.service.vacancies.mark_evicted(index);
         }
 
-        let pin = &self.pins[&index];
+        let pin = &job.pins[&index];
         // An agent that is down for maintenance is unknown, and returns with its volumes.
         let is_lost = match status.state() {
             // Any other instance would start elsewhere with empty volumes, which only its user may decide.
             TaskState::TaskGoneByOperator => {
-                self.spec().per_agent || self.record.purge || pin.volume_id.is_none()
+                job.spec().per_agent || job.record.purge || pin.volume_id.is_none()
             }
-            TaskState::TaskUnknown => pin.volume_id.is_none() || self.record.purge,
+            TaskState::TaskUnknown => pin.volume_id.is_none() || job.record.purge,
             TaskState::TaskUnreachable => pin.volume_id.is_none(),
             _ => false,
         };
@@ -289,56 +230,96 @@ impl Job {
                 context.abandoned.insert(pin);
             }
             if pin.volume_id.is_some() {
-                self.log(
+                job.log(
                     context.now_ms,
                     &format!("instance {index} lost its volumes: the agent on {} is gone", pin.host),
                 );
             }
-            self.set_pin(index, None);
-            self.demand.renewed = true;
+            job.set_pin(index, None);
+            job.renews_offers = true;
         }
     }
 
     /// Ends the wait for an agent that is gone, not in the registry, or away since a restore.
     pub(crate) fn abandon_volumes(&mut self, context: &mut Context, index: u32) -> Result<bool, Rejection> {
-        if self.waive_adoption(context, index) {
+        if self.placement.volume_search.waive(&mut self.stored, context, index) {
             return Ok(true);
         }
 
-        let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent_unknown) else {
+        let Some(pin) = self.stored.pins.get(&index).filter(|pin| pin.agent_unknown) else {
             return Err(Rejection::Conflict(format!(
                 "instance {index} of job '{}' does not wait for volumes on a removed agent; \
                  if its agent is unreachable for good, run `tepui agents gone`",
-                self.name
+                self.stored.name
             )));
         };
 
         context.abandoned.insert(pin);
         let message = format!("instance {index} abandoned its volumes on {}", pin.host);
-        self.log(context.now_ms, &message);
-        self.set_pin(index, None);
-        self.demand.renewed = true;
+        self.stored.log(context.now_ms, &message);
+        self.stored.set_pin(index, None);
+        self.stored.renews_offers = true;
         Ok(true)
     }
+}
 
-    pub(crate) fn release_volumes(&mut self, pool: &mut OfferPool) {
-        for index in self.pins.keys().copied().collect::<Vec<_>>() {
-            let pin = &self.pins[&index];
-            let Some((offer, id)) = pool.agents.get_mut(&pin.agent).zip(pin.volume_id.as_ref()) else {
-                continue;
-            };
-            let destroyed = destroy_volumes(offer, id);
-            let is_gone = destroyed.is_empty() && !pin.created && !self.holds_reservation(index);
-            if let Some(owner) = self.placement.owners.get_mut(&index) {
-                owner.doubtful += &destroyed.filter(|identity| identity.disk().is_none());
-            }
+/// Returns why the volumes of a job that has run cannot become those of `spec`.
+pub(crate) fn find_volume_conflict(job: &StoredJob, config: &Config, spec: &JobSpec) -> Option<String> {
+    let old = &job.spec().task.persistent_volumes;
+    let new = &spec.task.persistent_volumes;
+    if !old.iter().map(|volume| &volume.path).eq(new.iter().map(|volume| &volume.path)) {
+        let problem = "persistent_volumes: they cannot change, apart from growing; \
+                       use another name, or purge it, which deletes their data";
+        return Some(problem.to_owned());
+    }
 
-            // The rest of the reservation may be offered without the volumes.
-            if destroyed.iter().any(|(identity, _)| identity.disk().is_some()) {
-                self.set_volumes_created(index, false);
-            } else if is_gone {
-                self.set_pin(index, None);
-            }
+    for (number, (old, new)) in old.iter().zip(new).enumerate() {
+        let key = format!("persistent_volumes[{number}].size");
+        let size_of = |owner: &Owner| owner.record.volume_sizes_mb.get(number).copied().unwrap_or(0);
+        let mut owners = job.owners.values();
+
+        // A size that no volume has reached yet can be taken back.
+        let largest_mb = owners.clone().map(size_of).max().unwrap_or(0).min(old.size_mb);
+        if new.size_mb < largest_mb {
+            return Some(format!(
+                "{key}: volume '{}' cannot shrink to {} MiB, because its data may not fit; \
+                 keep at least {largest_mb} MiB, or copy the data to a new job",
+                new.path, new.size_mb
+            ));
+        }
+
+        // The added disk must be reserved like the volume, which only its creator may do.
+        let creator = format_creator(config);
+        let is_stuck =
+            |owner: &Owner| size_of(owner) < new.size_mb && !owner.record.volume_id.ends_with(&creator);
+        if new.size_mb > old.size_mb && owners.any(is_stuck) {
+            return Some(format!(
+                "{key}: volume '{}' cannot grow, because another principal created it; \
+                 keep {} MiB, or copy the data to a new job",
+                new.path, old.size_mb
+            ));
+        }
+    }
+    None
+}
+
+pub(crate) fn release_volumes(job: &mut StoredJob, pool: &mut OfferPool) {
+    for index in job.pins.keys().copied().collect::<Vec<_>>() {
+        let pin = &job.pins[&index];
+        let Some((offer, id)) = pool.agents.get_mut(&pin.agent).zip(pin.volume_id.as_ref()) else {
+            continue;
+        };
+        let destroyed = destroy_volumes(offer, id);
+        let is_gone = destroyed.is_empty() && !pin.created && !job.holds_reservation(index);
+        if let Some(owner) = job.owners.get_mut(&index) {
+            owner.doubtful += &destroyed.filter(|identity| identity.disk().is_none());
+        }
+
+        // The rest of the reservation may be offered without the volumes.
+        if destroyed.iter().any(|(identity, _)| identity.disk().is_some()) {
+            job.set_volumes_created(index, false);
+        } else if is_gone {
+            job.set_pin(index, None);
         }
     }
 }

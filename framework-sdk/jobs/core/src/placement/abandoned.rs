@@ -13,7 +13,7 @@ use super::probes::{ABANDONED_SUBJECT, send_agent_probe};
 use crate::calls;
 use crate::context::Context;
 use crate::scheduler::JobScheduler;
-use crate::storage::records::{ABANDONED_KEY, PinRecord, decode, encode, push_bounded};
+use crate::storage::records::{ABANDONED_KEY, PinRecord, RecordDefect, decode, encode, push_bounded};
 use crate::storage::store::Change;
 use crate::volumes::measure_volumes;
 
@@ -43,7 +43,7 @@ pub(crate) struct AbandonedVolumes {
 }
 
 impl AbandonedVolumes {
-    pub(crate) fn load(value: &[u8]) -> Result<Self, String> {
+    pub(crate) fn load(value: &[u8]) -> Result<Self, RecordDefect> {
         Ok(Self { pins: decode(value)?, ..Self::default() })
     }
 

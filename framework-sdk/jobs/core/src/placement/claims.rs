@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use tepui_proto::resources::Resources;
 
-use super::QueueKey;
 use super::planner::check_constraints;
+use super::{Demand, QueueKey};
 use crate::context::Context;
-use crate::job::Job;
 use crate::offers::{OfferPool, count_fitting};
 use crate::spec::JobKind;
+use crate::storage::job::StoredJob;
 
 /// Keeps later jobs off an offer, so that their small tasks do not starve a large task or a gang.
 pub(crate) struct Claim {
@@ -28,25 +28,32 @@ impl Claim {
     }
 }
 
-impl Job {
+impl Demand {
     /// Claims the offers on which the waiting tasks will fit once this scheduler's batch tasks have ended. A job that
     /// would not fit even then blocks no other.
-    pub(super) fn claim_offers(&mut self, context: &Context, pool: &mut OfferPool, version: u64) {
-        let Some(key) = &self.demand.key else { return };
-        let wanted = self.demand.tasks;
+    pub(super) fn claim_offers(
+        &mut self,
+        job: &StoredJob,
+        indexes: &[u32],
+        context: &Context,
+        pool: &mut OfferPool,
+        version: u64,
+    ) {
+        let Some(key) = &self.key else { return };
+        let wanted = self.tasks;
         if wanted == 0 {
             return;
         }
 
-        let spec = &self.specs[&version];
-        let is_gathering = context.now_ms < self.demand.gathered_at_ms;
+        let spec = &job.specs[&version];
+        let is_gathering = context.now_ms < self.gathered_at_ms;
         let none = Resources::new();
         let count = |free: &Resources, used: &Resources| {
             count_fitting(&spec.task, free, used).min(spec.max_per_agent.unwrap_or(wanted))
         };
         // Present if every waiting instance is bound to an agent.
         let pinned: Option<BTreeSet<&String>> =
-            self.service.wanted.iter().map(|index| Some(&self.pins.get(index)?.agent)).collect();
+            indexes.iter().map(|index| Some(&job.pins.get(index)?.agent)).collect();
         let pinned = pinned.filter(|agents| !agents.is_empty());
 
         // Count how many tasks fit now, and how many after the batch tasks. A gang also counts on agents that are too
@@ -85,7 +92,7 @@ impl Job {
 
         let blocks_peers = spec.gang || spec.kind == JobKind::Service;
         for offer in suitable {
-            self.demand.has_claimed = true;
+            self.has_claimed = true;
             offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), blocks_peers });
         }
     }

@@ -2,23 +2,24 @@
 //!
 //! The table is by host, because agents on one host share its ports. The masters check the claims of all frameworks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::placement::parse_stand_in_ports;
 use tepui_proto::text::truncate;
 
 use super::need::to_ranges;
 use crate::context::{Context, Deadlines, JobName};
-use crate::job::{Job, MAX_MESSAGE_BYTES};
+use crate::obstacle::Obstacle;
 use crate::spec::JobSpec;
-use crate::tasks::TaskEnd;
+use crate::storage::job::{MAX_MESSAGE_BYTES, StoredJob};
+use crate::storage::records::TaskRecord;
 
 /// How long an agent is not tried again after the masters have refused a fixed port on it.
 const REFUSAL_TTL_MS: u64 = 15_000;
 
 /// The claim of one index of a job.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PortClaim {
+struct PortClaim {
     port: u16,
     host: String,
     agent: String,
@@ -47,116 +48,121 @@ impl FixedPorts {
 }
 
 /// The masters' message about a fixed port that is taken on an agent.
-pub(super) struct Refusal {
+struct Refusal {
     message: String,
     host: String,
     until_ms: u64,
 }
 
-impl Job {
+/// The claims of one job, and where they were refused.
+#[derive(Default)]
+pub(crate) struct PortClaims {
+    published: BTreeSet<PortClaim>,
+    /// By agent.
+    refusals: BTreeMap<String, Refusal>,
+}
+
+impl PortClaims {
     /// Checks that no other task or owner has one of these ports. `index` may take over its own.
-    pub(super) fn check_fixed_ports(
+    pub(crate) fn check(
         &self,
+        job: &StoredJob,
         context: &Context,
         ports: impl Iterator<Item = u16>,
         agent: &str,
         host: &str,
         index: Option<u32>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Obstacle> {
         for port in ports {
-            let is_other = |claim: &&PortClaim| claim.job != self.name || Some(claim.index) != index;
+            let is_other = |claim: &&PortClaim| claim.job != job.name || Some(claim.index) != index;
             if let Some(claim) = context.fixed_ports.on_host(port, host).find(is_other) {
-                return Err(format!("fixed port {port} is taken by job '{}'", claim.job));
+                return Err(Obstacle::PortTaken { port, job: claim.job.clone() });
             }
-            if self.placement.refusals.contains_key(agent) {
-                return Err("a fixed port is taken by a task of another framework".to_owned());
+            if self.refusals.contains_key(agent) {
+                return Err(Obstacle::PortRefused);
             }
         }
         Ok(())
     }
 
     /// Returns the agents on which a new task is known not to get its fixed ports.
-    pub(crate) fn list_port_conflicts<'a>(
-        &'a self,
-        context: &'a Context,
-        spec: &JobSpec,
-    ) -> BTreeSet<&'a str> {
+    pub(crate) fn list_conflicts<'a>(&'a self, context: &'a Context, spec: &JobSpec) -> BTreeSet<&'a str> {
         let claimed = spec.task.fixed_ports.values().flat_map(|port| context.fixed_ports.list_agents(*port));
-        claimed.chain(self.placement.refusals.keys().map(String::as_str)).collect()
+        claimed.chain(self.refusals.keys().map(String::as_str)).collect()
     }
 
     /// Brings the job's claims in the scheduler's table up to date.
-    pub(super) fn publish_fixed_ports(&mut self, context: &mut Context) {
-        let has_none = self.specs.values().all(|spec| spec.task.fixed_ports.is_empty());
-        if has_none && self.placement.port_claims.is_empty() {
+    pub(super) fn publish(&mut self, job: &StoredJob, context: &mut Context) {
+        let has_none = job.specs.values().all(|spec| spec.task.fixed_ports.is_empty());
+        if has_none && self.published.is_empty() {
             return;
         }
 
-        let claims = self.list_port_claims();
+        let claims = list_port_claims(job);
         let table = &mut context.fixed_ports;
-        for ended in self.placement.port_claims.difference(&claims) {
+        for ended in self.published.difference(&claims) {
             table.claims.remove(ended);
             table.has_released = true;
         }
-        table.claims.extend(claims.difference(&self.placement.port_claims).cloned());
-        self.placement.port_claims = claims;
+        table.claims.extend(claims.difference(&self.published).cloned());
+        self.published = claims;
     }
 
-    fn list_port_claims(&self) -> BTreeSet<PortClaim> {
-        let mut claims = BTreeSet::new();
-        let mut add = |port: u16, host: &str, agent: &str, index: u32| {
-            claims.insert(PortClaim {
-                port,
-                host: host.to_owned(),
-                agent: agent.to_owned(),
-                job: self.name.clone(),
-                index,
-            });
-        };
-
-        for task in self.tasks.values().map(|task| &task.record) {
-            for port in self.specs[&task.version].task.fixed_ports.values() {
-                add(*port, &task.host, &task.agent, task.index);
-            }
-        }
-
-        for (index, owner) in &self.placement.owners {
-            let Some(pin) = self.pins.get(index) else { continue };
-            let held = &owner.record.held;
-            let numbers = held.ports();
-            let fixed = self.specs.values().flat_map(|spec| spec.task.fixed_ports.values().copied());
-            let in_range = fixed.filter(|port| numbers.contains(&to_ranges([*port])));
-            for port in held.iter().flat_map(|(identity, _)| parse_stand_in_ports(identity)).chain(in_range) {
-                add(port, &pin.host, &pin.agent, *index);
-            }
-        }
-        claims
-    }
-
-    /// Takes back a launch that the masters have refused. It is no attempt, and the next goes to another agent.
-    pub(super) fn on_port_refused(&mut self, context: &mut Context, launch: u64, message: &str) {
-        let Some(task) = self.tasks.get(&launch).map(|task| &task.record) else { return };
+    /// Avoids the agent of a launch that the masters have refused.
+    pub(super) fn on_refused(&mut self, context: &Context, task: &TaskRecord, message: &str) {
         let refusal = Refusal {
             message: truncate(message, MAX_MESSAGE_BYTES).into_owned(),
             host: task.host.clone(),
             until_ms: context.now_ms + REFUSAL_TTL_MS,
         };
-        self.placement.refusals.insert(task.agent.clone(), refusal);
-        if let Some(owner) = self.placement.owners.get_mut(&task.index) {
-            owner.doubt_stand_ins();
-        }
-        self.end_task(context, launch, TaskEnd::NotStarted, message);
+        self.refusals.insert(task.agent.clone(), refusal);
+    }
+
+    pub(super) fn is_refused(&self, agent: &str) -> bool {
+        self.refusals.contains_key(agent)
     }
 
     /// Returns the masters' message about one refusal.
-    pub(super) fn explain_refusals(&self) -> Option<String> {
-        let refusal = self.placement.refusals.values().next()?;
+    pub(crate) fn explain_refusals(&self) -> Option<String> {
+        let refusal = self.refusals.values().next()?;
         Some(format!("{}: {}", refusal.host, refusal.message))
     }
 
-    pub(super) fn expire_refusals(&mut self, deadlines: &mut Deadlines) {
-        let before = self.placement.refusals.len();
-        self.placement.refusals.retain(|_, refusal| !deadlines.is_due(refusal.until_ms));
-        self.demand.renewed |= self.placement.refusals.len() < before;
+    /// Returns whether any refusal has expired.
+    pub(super) fn expire_refusals(&mut self, deadlines: &mut Deadlines) -> bool {
+        let before = self.refusals.len();
+        self.refusals.retain(|_, refusal| !deadlines.is_due(refusal.until_ms));
+        self.refusals.len() < before
     }
+}
+
+fn list_port_claims(job: &StoredJob) -> BTreeSet<PortClaim> {
+    let mut claims = BTreeSet::new();
+    let mut add = |port: u16, host: &str, agent: &str, index: u32| {
+        claims.insert(PortClaim {
+            port,
+            host: host.to_owned(),
+            agent: agent.to_owned(),
+            job: job.name.clone(),
+            index,
+        });
+    };
+
+    for task in job.tasks.values().map(|task| &task.record) {
+        for port in job.specs[&task.version].task.fixed_ports.values() {
+            add(*port, &task.host, &task.agent, task.index);
+        }
+    }
+
+    for (index, owner) in &job.owners {
+        let Some(pin) = job.pins.get(index) else { continue };
+        let held = &owner.record.held;
+        let numbers = held.ports();
+        let fixed = job.specs.values().flat_map(|spec| spec.task.fixed_ports.values().copied());
+        let in_range = fixed.filter(|port| numbers.contains(&to_ranges([*port])));
+        for port in held.iter().flat_map(|(identity, _)| parse_stand_in_ports(identity)).chain(in_range) {
+            add(port, &pin.host, &pin.agent, *index);
+        }
+    }
+    claims
 }

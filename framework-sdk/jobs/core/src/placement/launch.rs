@@ -7,6 +7,7 @@ use tepui_proto::v1;
 
 use super::owner::Owner;
 use super::planner::{Allotment, Assignment};
+use super::spread::log_shared_agent;
 use crate::context::Context;
 use crate::demands::task_traits;
 use crate::job::Job;
@@ -29,25 +30,25 @@ impl Job {
         version: u64,
         assignments: Vec<Assignment>,
     ) {
-        let status = self.next_startable_run().map(|(run, _)| &run.status);
+        let status = self.runs.next_startable(&self.stored).map(|(run, _)| &run.status);
         // A service has no runs, and uses its version in their place.
         let run = status.map_or(version, |status| status.run);
         let scheduled_at_ms = status.and_then(|status| status.scheduled_at_ms);
-        let count = status.map_or(self.record.count, |status| status.counts.desired);
+        let count = status.map_or(self.stored.record.count, |status| status.counts.desired);
 
         let indexed = self.assign_indexes(run, assignments);
-        let gang_size = if self.specs[&version].gang { count } else { 0 };
+        let gang_size = if self.stored.specs[&version].gang { count } else { 0 };
         let gang_hosts = list_gang_hosts(pool, &indexed, gang_size);
 
         for (index, Assignment { agent, prepared, domains, allotment, .. }) in indexed {
             let Allotment { resources, ports, reservation, operations, .. } = allotment;
-            let spec = &self.specs[&version];
+            let spec = &self.stored.specs[&version];
             let Some(offer) = pool.agents.get_mut(&agent) else { continue };
 
             let launch = prepared.unwrap_or_else(|| context.take_launch_number());
             let host = offer.host.clone();
-            let restarts = self.service.backoffs.remove(&index).map_or(0, |(failures, _)| failures);
-            let failures = self.index_tables.get(&run).map_or(restarts, |table| table.get(index));
+            let restarts = self.service.vacancies.end_backoff(index);
+            let failures = self.runs.table(run).map_or(restarts, |table| table.get(index));
             let task = TaskRecord {
                 launch,
                 run,
@@ -62,7 +63,7 @@ impl Job {
             };
 
             let details = TaskLaunch {
-                task_id: &format_task_id(&self.name, &task),
+                task_id: &format_task_id(&self.stored.name, &task),
                 agent_id: &task.agent,
                 host: &task.host,
                 role: &context.config.role,
@@ -77,8 +78,8 @@ impl Job {
                 resources: resources.to_proto(),
             };
             offer.operations.extend(operations);
-            let mut traits = task_traits(spec, run, self.demand_name(Some(index), &task.agent));
-            traits.quiet_start_ms = self.choose_quiet_start_ms(spec, context.now_ms);
+            let mut traits = task_traits(spec, run, self.stored.demand_name(Some(index), &task.agent));
+            traits.quiet_start_ms = self.runs.choose_quiet_start_ms(&self.stored, spec, context.now_ms);
             offer.tasks.push(build_task(spec, details, &traits));
             self.demand.uncovered.remove(&task.agent);
 
@@ -89,33 +90,33 @@ impl Job {
             // This throttles further launches until the agent confirms or the time passes. It causes no resend.
             context.unconfirmed.insert(launch, context.now_ms + RETRY_INTERVAL_MS);
             self.insert_task(context, task);
-            self.mark_task_unsaved(launch);
+            self.stored.mark_task_unsaved(launch);
         }
     }
 
     /// Binds the index of a new task to its agent, and records the reservation that the task uses.
     fn pin(&mut self, now_ms: u64, task: &TaskRecord, reservation: Option<Box<ReservationRecord>>) {
         let index = task.index;
-        let is_new = !self.pins.contains_key(&index);
+        let is_new = !self.stored.pins.contains_key(&index);
         if is_new {
             let volume_id = reservation.as_ref().map(|record| record.volume_id.clone());
             let agent = task.agent.clone();
             let host = task.host.clone();
-            self.set_pin(
+            self.stored.set_pin(
                 index,
                 Some(PinRecord { agent, host, volume_id, created: false, agent_unknown: false }),
             );
         }
-        self.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
+        self.stored.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
 
         let Some(mut record) = reservation else { return };
         record.launch = task.launch;
         record.domains.clone_from(&task.domains);
-        record.ports.retain(|name, _| self.specs.values().any(|spec| spec.task.ports.contains(name)));
-        self.placement.owners.insert(index, Owner::new(*record));
-        self.unsaved.insert(RecordId::Reservation { index });
+        record.ports.retain(|name, _| self.stored.specs.values().any(|spec| spec.task.ports.contains(name)));
+        self.stored.owners.insert(index, Owner::new(*record));
+        self.stored.unsaved.insert(RecordId::Reservation { index });
         if is_new {
-            self.log_shared_agent(now_ms, index);
+            log_shared_agent(&mut self.stored, now_ms, index);
         }
     }
 
@@ -125,7 +126,9 @@ impl Job {
         for assignment in assignments {
             if let Some(index) = assignment.index {
                 indexed.push((index, assignment));
-            } else if let Some((index, prepared)) = self.start_index(run, &assignment.agent) {
+            } else if let Some((index, prepared)) =
+                self.runs.start_index(&mut self.stored, run, &assignment.agent)
+            {
                 indexed.push((index, Assignment { prepared, ..assignment }));
             }
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::placement::{find_owner, parse_stand_in_ports};
 use tepui_proto::resources::{Amount, Identity, Millis, Ranges, Resources, ValueKind};
 
+use crate::obstacle::Obstacle;
 use crate::offers::{choose_ports, usable};
 use crate::spec::TaskTemplate;
 
@@ -146,15 +147,14 @@ impl Need {
         task: &TaskTemplate,
         free: &Resources,
         next_port: u16,
-    ) -> Result<Selection, String> {
+    ) -> Result<Selection, Obstacle> {
         let mut selection = Selection::default();
         for (name, needed) in &self.scalars {
             if !self.select_scalar(name, *needed, free, &mut selection) {
                 let is_whole = task.scalars().any(|whole| whole == (name.as_str(), *needed));
-                let unit = if matches!(name.as_str(), "mem" | "disk") { " MiB" } else { "" };
                 return Err(match is_whole {
-                    true => format!("not enough {name} (a task needs {needed}{unit})"),
-                    false => format!("not enough {name} (the instance needs {needed}{unit} more)"),
+                    true => Obstacle::Scalar { name: name.clone(), needed: *needed },
+                    false => Obstacle::AdditionalScalar { name: name.clone(), needed: *needed },
                 });
             }
         }

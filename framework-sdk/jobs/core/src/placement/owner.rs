@@ -3,8 +3,6 @@
 //! A reservation is recorded before it is made, and stays recorded until offers show it gone. The record can therefore
 //! overstate what exists, which costs a short wait, but a lost call or a crash leaks nothing.
 
-use std::collections::BTreeMap;
-
 use tepui_proto::placement::{FIXED_PORTS_LABEL, find_owner};
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::v1::offer::Operation;
@@ -13,8 +11,9 @@ use super::need::{Need, Selection, name_dynamic_ports};
 use super::planner::Allotment;
 use crate::calls;
 use crate::io::Config;
-use crate::job::Job;
+use crate::obstacle::Obstacle;
 use crate::spec::TaskTemplate;
+use crate::storage::job::StoredJob;
 use crate::storage::records::{RecordId, ReservationRecord, TaskRecord, hash};
 use crate::volumes::{build_reservation, measure_volumes, take_volumes};
 
@@ -66,6 +65,13 @@ impl Owner {
         need.add_growth(Millis(growth_mb * 1000));
         need
     }
+
+    /// Returns what a task of this instance lacks beyond the reservation.
+    pub(crate) fn find_lacking(&self, task: &TaskTemplate) -> Need {
+        let mut need = self.need(task);
+        need.take(&self.record.held);
+        need
+    }
 }
 
 /// Returns what `free` has of an instance's reservation, apart from its volumes.
@@ -105,37 +111,31 @@ pub(super) fn reserve(
 }
 
 /// Takes an instance's volumes and reservation from `free`, and adds what they lack. Fails with the obstacle.
-pub(super) fn allot_reservation(
+pub(crate) fn allot_reservation(
     mut record: ReservationRecord,
     task: &TaskTemplate,
     config: &Config,
     may_create: bool,
     free: &mut Resources,
     next_port: u16,
-) -> Result<Allotment, String> {
-    let problem = if may_create {
-        "not enough unreserved disk for the volumes"
-    } else {
-        "waiting for an offer of the instance's volumes"
-    };
+) -> Result<Allotment, Obstacle> {
+    let problem = || if may_create { Obstacle::VolumeDisk } else { Obstacle::VolumesNotOffered };
     let (volumes, mut operations) =
-        take_volumes(free, config, &task.persistent_volumes, &record.volume_id, may_create).ok_or(problem)?;
+        take_volumes(free, config, &task.persistent_volumes, &record.volume_id, may_create)
+            .ok_or_else(problem)?;
 
     record.volume_sizes_mb =
-        measure_volumes(&volumes, &record.volume_id, task.persistent_volumes.len()).ok_or(problem)?;
+        measure_volumes(&volumes, &record.volume_id, task.persistent_volumes.len()).ok_or_else(problem)?;
     let mut sizes = task.persistent_volumes.iter().zip(&record.volume_sizes_mb);
     if let Some((volume, _)) = sizes.find(|(volume, size_mb)| volume.size_mb > **size_mb) {
-        return Err(format!(
-            "volume '{}' must grow to {} MiB, which takes unreserved disk",
-            volume.path, volume.size_mb
-        ));
+        return Err(Obstacle::VolumeTooSmall { path: volume.path.clone(), size_mb: volume.size_mb });
     }
 
     // Another framework of the role may have an offer of them. They must not be replaced because of that.
     let mut lacking = Need::new(task, &record.ports);
     lacking.take(&filter_reserved(free, &record.volume_id));
     if !may_create && !lacking.clone().take(&record.held.saturating_sub(free)).is_empty() {
-        return Err("the instance's reserved resources are not offered".to_owned());
+        return Err(Obstacle::ReservationNotOffered);
     }
 
     let selection = lacking.select(task, free, next_port)?;
@@ -153,65 +153,50 @@ pub(super) fn allot_reservation(
     Ok(Allotment { resources: taken + &volumes, ports, last_new_port, reservation, operations })
 }
 
-impl Job {
-    /// Gives a record to each pin that an earlier release has made or launched a task on, and drops those without a
-    /// pin. A running task keeps its ports; its other resources cannot be reserved until it has ended.
-    pub(crate) fn adopt_pins(&mut self) {
-        let volumes = &self.specs[&self.record.version].task.persistent_volumes;
-        let owners = &mut self.placement.owners;
-        let is_orphan = |index: &u32, owner: &mut Owner| {
-            self.pins.get(index).and_then(|pin| pin.volume_id.as_ref()) != Some(&owner.record.volume_id)
-        };
-        let mut changed: Vec<u32> = owners.extract_if(.., is_orphan).map(|(index, _)| index).collect();
+/// Gives a record to each pin that an earlier release has made or launched a task on, and drops those without a
+/// pin. A running task keeps its ports; its other resources cannot be reserved until it has ended.
+pub(crate) fn adopt_pins(job: &mut StoredJob) {
+    let volumes = &job.specs[&job.record.version].task.persistent_volumes;
+    let owners = &mut job.owners;
+    let is_orphan = |index: &u32, owner: &mut Owner| {
+        job.pins.get(index).and_then(|pin| pin.volume_id.as_ref()) != Some(&owner.record.volume_id)
+    };
+    let mut changed: Vec<u32> = owners.extract_if(.., is_orphan).map(|(index, _)| index).collect();
 
-        for (index, pin) in &self.pins {
-            if let Some(volume_id) = pin.volume_id.clone()
-                && !owners.contains_key(index)
-            {
-                let record = ReservationRecord {
-                    volume_id,
-                    volume_sizes_mb: volumes.iter().map(|volume| volume.size_mb).collect(),
-                    domains: vec![hash(&pin.agent)],
-                    may_have_data: true,
-                    ..Default::default()
-                };
-                owners.insert(*index, Owner::new(record));
-                changed.push(*index);
-            }
+    for (index, pin) in &job.pins {
+        if let Some(volume_id) = pin.volume_id.clone()
+            && !owners.contains_key(index)
+        {
+            let record = ReservationRecord {
+                volume_id,
+                volume_sizes_mb: volumes.iter().map(|volume| volume.size_mb).collect(),
+                domains: vec![hash(&pin.agent)],
+                may_have_data: true,
+                ..Default::default()
+            };
+            owners.insert(*index, Owner::new(record));
+            changed.push(*index);
         }
+    }
 
-        for task in self.tasks.values().map(|task| &task.record) {
-            let Some(Owner { record, .. }) = owners.get_mut(&task.index) else { continue };
-            if record.launch != task.launch {
-                record.launch = task.launch;
-                record.used = Resources::new();
-                record.ports = name_dynamic_ports(&self.specs[&task.version].task, &task.ports);
-                record.domains.clone_from(&task.domains);
-                changed.push(task.index);
-            }
+    for task in job.tasks.values().map(|task| &task.record) {
+        let Some(Owner { record, .. }) = owners.get_mut(&task.index) else { continue };
+        if record.launch != task.launch {
+            record.launch = task.launch;
+            record.used = Resources::new();
+            record.ports = name_dynamic_ports(&job.specs[&task.version].task, &task.ports);
+            record.domains.clone_from(&task.domains);
+            changed.push(task.index);
         }
-        self.unsaved.extend(changed.into_iter().map(|index| RecordId::Reservation { index }));
     }
+    job.unsaved.extend(changed.into_iter().map(|index| RecordId::Reservation { index }));
+}
 
-    /// Returns the task of each index. An instance that is pinned has at most one.
-    pub(crate) fn index_tasks(&self) -> BTreeMap<u32, &TaskRecord> {
-        self.tasks.values().map(|task| (task.record.index, &task.record)).collect()
+/// Returns what an owner keeps: enough for the current version, and for the one that a rollback returns to.
+pub(super) fn find_kept(job: &StoredJob, owner: &Owner) -> Need {
+    let mut kept = owner.need(&job.spec().task);
+    if let Some(stable) = job.record.stable_version {
+        kept.include(Need::new(&job.specs[&stable].task, &owner.record.ports));
     }
-
-    /// Returns what an owner keeps: enough for the current version, and for the one that a rollback returns to.
-    pub(super) fn find_kept(&self, owner: &Owner) -> Need {
-        let mut kept = owner.need(&self.spec().task);
-        if let Some(stable) = self.record.stable_version {
-            kept.include(Need::new(&self.specs[&stable].task, &owner.record.ports));
-        }
-        kept
-    }
-
-    /// Returns the reserved resources of a waiting owner, and what it lacks beyond them.
-    pub(crate) fn split_need(&self, index: u32) -> Option<(Resources, Need)> {
-        let owner = self.placement.owners.get(&index)?;
-        let mut need = owner.need(&self.spec_to_start(index).task);
-        need.take(&owner.record.held);
-        Some((owner.record.held.clone(), need))
-    }
+    kept
 }

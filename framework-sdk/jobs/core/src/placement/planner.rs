@@ -9,9 +9,10 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
 use super::owner::allot_reservation;
-use super::spread::{SpreadStage, find_domains};
+use super::spread::find_domains;
 use crate::context::Context;
 use crate::job::Job;
+use crate::obstacle::Obstacle;
 use crate::offers::{AgentOffer, OfferPool, select_resources};
 use crate::spec::JobSpec;
 use crate::storage::records::ReservationRecord;
@@ -28,15 +29,15 @@ pub(super) struct Assignment {
 }
 
 /// What one task takes from an offer.
-pub(super) struct Allotment {
+pub(crate) struct Allotment {
     pub(super) resources: Resources,
     /// In the order of their names.
     pub(super) ports: Vec<u16>,
     /// The last port that got a new number.
     pub(super) last_new_port: Option<u16>,
     /// Of an instance with volumes, as it is after the operations.
-    pub(super) reservation: Option<Box<ReservationRecord>>,
-    pub(super) operations: Vec<v1::offer::Operation>,
+    pub(crate) reservation: Option<Box<ReservationRecord>>,
+    pub(crate) operations: Vec<v1::offer::Operation>,
 }
 
 pub(super) struct Planner<'a> {
@@ -53,7 +54,7 @@ pub(super) struct Planner<'a> {
     fixed_hosts: BTreeSet<&'a str>,
     pub(super) next_port: u16,
     pub(super) assignments: Vec<Assignment>,
-    pub(super) rejections: BTreeMap<String, &'a str>,
+    pub(super) rejections: BTreeMap<Obstacle, &'a str>,
 }
 
 /// Returns the rejection of an agent that does not meet a constraint.
@@ -61,39 +62,41 @@ pub(super) fn find_unmet_constraint(
     spec: &JobSpec,
     host: &str,
     attributes: &[v1::Attribute],
-) -> Option<String> {
+) -> Option<Obstacle> {
     let unmet = spec.task.constraints.iter().find(|constraint| !constraint.matches(host, attributes))?;
-    Some(format!("constraint `{unmet}` is not met"))
+    Some(Obstacle::Constraint(unmet.to_string()))
 }
 
-pub(super) fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<(), String> {
+pub(crate) fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<(), Obstacle> {
     match find_unmet_constraint(spec, &offer.host, &offer.attributes) {
         Some(rejection) => Err(rejection),
-        None if offer.unavailable => Err("maintenance is due".to_owned()),
+        None if offer.unavailable => Err(Obstacle::Maintenance),
         None => Ok(()),
     }
 }
 
 impl<'a> Planner<'a> {
     pub(super) fn new(job: &'a Job, version: u64, context: &'a Context, pool: &'a OfferPool) -> Self {
-        let spec: &JobSpec = &job.specs[&version];
+        let spec: &JobSpec = &job.stored.specs[&version];
         let mut tasks_by_agent = BTreeMap::new();
         let mut tasks_by_domain = BTreeMap::new();
         if !spec.task.persistent_volumes.is_empty() {
             // Volumes stay where they are, whatever becomes of their tasks.
-            for agent in job.pins.values().map(|pin| pin.agent.as_str()).chain(job.transfers.target_agents())
+            for agent in
+                job.stored.pins.values().map(|pin| pin.agent.as_str()).chain(job.transfers.target_agents())
             {
                 *tasks_by_agent.entry(agent).or_default() += 1;
             }
-            for domain in job.placement.owners.values().flat_map(|owner| &owner.record.domains) {
+            for domain in job.stored.owners.values().flat_map(|owner| &owner.record.domains) {
                 *tasks_by_domain.entry(*domain).or_default() += 1;
             }
-        } else if job.is_service() || !spec.spread.is_empty() || spec.max_per_agent.is_some() {
-            for task in job.tasks.values().filter(|task| !task.is_last_resort).map(|task| &task.record) {
+        } else if job.stored.is_service() || !spec.spread.is_empty() || spec.max_per_agent.is_some() {
+            for task in job.stored.tasks.values().filter(|task| !task.is_last_resort).map(|task| &task.record)
+            {
                 *tasks_by_agent.entry(task.agent.as_str()).or_default() += 1;
                 // Only tasks that stay count, so that the spread is even after a rollout.
                 if task.stop.is_none()
-                    && (!job.is_service() || job.is_current(task))
+                    && (!job.stored.is_service() || job.stored.is_current(task))
                     && !context.is_draining(&task.agent)
                 {
                     for domain in &task.domains {
@@ -128,11 +131,11 @@ impl<'a> Planner<'a> {
         let mut unpinned = Vec::new();
         let version = self.version;
         let is_meant = |index: u32| {
-            job.version_to_start(index) == version
-                && demand.is_none_or(|name| job.demand_name(Some(index), "") == name)
+            job.service.vacancies.version_to_start(&job.stored, index) == version
+                && demand.is_none_or(|name| job.stored.demand_name(Some(index), "") == name)
         };
         for index in job.service.wanted.iter().filter(|index| is_meant(**index)) {
-            match job.pins.get(index) {
+            match job.stored.pins.get(index) {
                 Some(pin) if self.assignments.len() < limit => _ = self.assign(&pin.agent, Some(*index)),
                 Some(_) => {}
                 None => unpinned.push(*index),
@@ -145,13 +148,13 @@ impl<'a> Planner<'a> {
             pool.agents.iter().filter(|(_, offer)| offer.generation > seen).map(|(agent, _)| agent.as_str());
 
         if self.spec.per_agent {
-            if version == job.record.version {
+            if version == job.stored.record.version {
                 self.assign_to_each(agents, limit);
             }
-        } else if job.is_service() {
+        } else if job.stored.is_service() {
             let mut others = Vec::new();
             for index in unpinned {
-                match job.placement.failures.list(job.record.version, index) {
+                match job.placement.failures.list(job.stored.record.version, index) {
                     Some(failed) => self.assign_after_failures(agents.clone(), index, failed, limit),
                     None => others.push(Some(index)),
                 }
@@ -165,9 +168,9 @@ impl<'a> Planner<'a> {
     /// Gives each agent that has no instance the lowest unused index.
     fn assign_to_each(&mut self, agents: impl Iterator<Item = &'a str>, limit: usize) {
         let job = self.job;
-        let covered: BTreeSet<&str> = job.pins.values().map(|pin| pin.agent.as_str()).collect();
+        let covered: BTreeSet<&str> = job.stored.pins.values().map(|pin| pin.agent.as_str()).collect();
 
-        let mut indexes = (0..).filter(|index| !job.pins.contains_key(index));
+        let mut indexes = (0..).filter(|index| !job.stored.pins.contains_key(index));
         let mut index = indexes.next();
         for agent in agents.filter(|agent| !covered.contains(agent)) {
             if self.assignments.len() < limit && self.assign(agent, index) {
@@ -226,7 +229,7 @@ impl<'a> Planner<'a> {
     }
 
     fn assign(&mut self, agent: &'a str, index: Option<u32>) -> bool {
-        if index.is_some_and(|index| self.job.may_adopt_volumes(index)) {
+        if index.is_some_and(|index| self.job.placement.volume_search.may_adopt(&self.job.stored, index)) {
             return false;
         }
 
@@ -243,14 +246,14 @@ impl<'a> Planner<'a> {
         agent: &'a str,
         offer: &'a AgentOffer,
         index: Option<u32>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Obstacle> {
         let spec = self.spec;
-        let pinned = index.filter(|index| self.job.pins.contains_key(index));
+        let pinned = index.filter(|index| self.job.stored.pins.contains_key(index));
         let is_owner = pinned.is_some() && !spec.task.persistent_volumes.is_empty();
 
         check_constraints(spec, offer)?;
         if self.context.is_draining(agent) {
-            return Err("the agent is draining".to_owned());
+            return Err(Obstacle::Draining);
         }
         if !is_owner {
             self.check_admission(agent, offer)?;
@@ -269,7 +272,7 @@ impl<'a> Planner<'a> {
             self.check_fixed_ports(agent, &offer.host, pinned)?;
         }
         if pinned.is_none() {
-            self.check_spread(&domains)?;
+            self.job.placement.spread.check(&self.job.stored, &domains, |other| self.count_tasks(other))?;
         }
 
         // The plan changes only now that nothing can fail.
@@ -295,18 +298,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Checks that the agent may take one more task of the job.
-    fn check_admission(&self, agent: &str, offer: &AgentOffer) -> Result<(), String> {
+    fn check_admission(&self, agent: &str, offer: &AgentOffer) -> Result<(), Obstacle> {
         let tasks = || self.tasks_by_agent.get(agent).copied().unwrap_or(0);
         if self.spec.max_per_agent.is_some_and(|max| tasks() >= max) {
-            let mut pins = self.job.pins.iter();
-            let dormant = pins.find(|(index, pin)| pin.agent == agent && **index >= self.job.record.count);
+            let mut pins = self.job.stored.pins.iter();
+            let dormant =
+                pins.find(|(index, pin)| pin.agent == agent && **index >= self.job.stored.record.count);
             return Err(match dormant {
-                Some((index, _)) if !self.spec.per_agent => {
-                    format!(
-                        "max_per_agent is reached, counting the volumes of instance {index}, which is scaled down"
-                    )
-                }
-                _ => "max_per_agent is reached".to_owned(),
+                Some((index, _)) if !self.spec.per_agent => Obstacle::DormantVolumes(*index),
+                _ => Obstacle::MaxPerAgent,
             });
         }
 
@@ -314,40 +314,23 @@ impl<'a> Planner<'a> {
             && self.job.demand.key.as_ref().is_some_and(|key| claim.blocks(key))
         {
             let (.., owner) = &claim.owner;
-            return Err(format!("job '{owner}' is ahead in the queue"));
+            return Err(Obstacle::Claimed(owner.clone()));
         }
         Ok(())
     }
 
-    fn check_fixed_ports(&self, agent: &str, host: &str, pinned: Option<u32>) -> Result<(), String> {
+    fn check_fixed_ports(&self, agent: &str, host: &str, pinned: Option<u32>) -> Result<(), Obstacle> {
         let mut ports = self.spec.task.fixed_ports.values().copied();
-        self.job.check_fixed_ports(self.context, ports.clone(), agent, host, pinned)?;
+        self.job.placement.ports.check(&self.job.stored, self.context, ports.clone(), agent, host, pinned)?;
         match ports.next() {
             Some(port) if self.fixed_hosts.contains(host) => {
-                Err(format!("fixed port {port} is taken by job '{}'", self.job.name))
+                Err(Obstacle::PortTaken { port, job: self.job.stored.name.clone() })
             }
             _ => Ok(()),
         }
     }
 
-    /// Checks that a new volume need not wait for an agent in less crowded domains.
-    fn check_spread(&self, domains: &[u64]) -> Result<(), String> {
-        let Some(wait) = &self.job.placement.spread else { return Ok(()) };
-        let score = self.count_tasks(domains);
-        let is_better = |other: &[u64]| other.len() == domains.len() && self.count_tasks(other) < score;
-
-        let mut owners = self.job.placement.owners.values();
-        let may_open = || wait.closed.iter().any(|(_, other)| is_better(other));
-        let may_improve = match wait.stage {
-            SpreadStage::UnseenAgents => score.iter().any(|tasks| *tasks > 0),
-            SpreadStage::KnownAgents => may_open() || owners.any(|owner| is_better(&owner.record.domains)),
-            SpreadStage::ClosedAgents => may_open(),
-            SpreadStage::Nothing => false,
-        };
-        if may_improve { Err("`spread` waits for a less crowded agent".to_owned()) } else { Ok(()) }
-    }
-
-    fn allot(&self, free: &mut Resources) -> Result<Allotment, String> {
+    fn allot(&self, free: &mut Resources) -> Result<Allotment, Obstacle> {
         let task = &self.spec.task;
         let (resources, ports) = select_resources(task, free, self.next_port)?;
         *free = free.saturating_sub(&resources);
@@ -358,18 +341,18 @@ impl<'a> Planner<'a> {
         Ok(Allotment { resources, ports, last_new_port, reservation: None, operations: Vec::new() })
     }
 
-    fn allot_to_owner(&self, index: u32, free: &mut Resources) -> Result<Allotment, String> {
+    fn allot_to_owner(&self, index: u32, free: &mut Resources) -> Result<Allotment, Obstacle> {
         let config = &self.context.config;
-        let record = match self.job.placement.owners.get(&index) {
+        let record = match self.job.stored.owners.get(&index) {
             Some(owner) => owner.record.clone(),
             None => {
                 let launch = self.context.record.last_launch + self.assignments.len() as u64;
-                let volume_id = format_volume_id(self.context, &self.job.name, index, launch);
+                let volume_id = format_volume_id(self.context, &self.job.stored.name, index, launch);
                 ReservationRecord { volume_id, ..Default::default() }
             }
         };
 
-        let may_create = self.job.pins.get(&index).is_none_or(|pin| !pin.created);
+        let may_create = self.job.stored.pins.get(&index).is_none_or(|pin| !pin.created);
         allot_reservation(record, &self.spec.task, config, may_create, free, self.next_port)
     }
 }

@@ -2,7 +2,6 @@
 
 use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::placement::{PROBE_PREFIX, VOLUME_PROBE_SUFFIX};
-use tepui_proto::tepui::sharing::agent_report;
 use tepui_proto::v1::scheduler::call::reconcile;
 use tepui_proto::v1::{self, TaskState};
 
@@ -10,6 +9,7 @@ use crate::calls;
 use crate::context::Context;
 use crate::job::Job;
 use crate::scheduler::JobScheduler;
+use crate::storage::job::StoredJob;
 use crate::tasks::parse_task_id;
 
 pub(super) const PROBE_INTERVAL_MS: u64 = 2_000;
@@ -32,26 +32,15 @@ pub(super) fn send_agent_probe(context: &mut Context, subject: &str, agent: &str
     context.outbox.effects.push(calls::reconcile(vec![task]));
 }
 
-impl Job {
-    /// Asks whether the agents of vacant indexes are closed, in which case a rollout or a restart waits for them.
-    pub(crate) fn probe_vacancies(&self, context: &mut Context, vacant: impl Iterator<Item = u32>) {
-        if self.record.stable_version == Some(self.record.version) && self.restart_through.is_none() {
-            return;
-        }
-
-        let unexplained = vacant.filter(|index| !self.service.evicted.contains(index));
-        let pins = unexplained.filter_map(|index| self.pins.get_key_value(&index));
-        for (index, pin) in pins.take(MAX_VACANCY_PROBES) {
-            send_probe(context, &self.name, Some((*index, &pin.agent)));
-        }
+/// Asks whether the agents of vacant indexes are closed, in which case a rollout or a restart waits for them.
+pub(crate) fn probe_vacancies(job: &StoredJob, context: &mut Context, vacant: impl Iterator<Item = u32>) {
+    if job.record.stable_version == Some(job.record.version) && job.restart_through.is_none() {
+        return;
     }
 
-    fn on_vacancy_report(&mut self, index: u32, report: Option<&agent_report::Agent>) {
-        let Some((pin, report)) = self.pins.get(&index).zip(report) else { return };
-        if report.id() == pin.agent && !report.offerable() {
-            // The next observation drops the mark of an index that has a task.
-            self.service.evicted.insert(index);
-        }
+    let pins = vacant.filter_map(|index| job.pins.get_key_value(&index));
+    for (index, pin) in pins.take(MAX_VACANCY_PROBES) {
+        send_probe(context, &job.name, Some((*index, &pin.agent)));
     }
 }
 
@@ -73,7 +62,7 @@ impl JobScheduler {
         let (name, _, launch) = parse_task_id(id).unwrap_or_default();
         if let Some(job) = self.jobs.get_mut(name) {
             job.on_port_refused(&mut self.context, launch, status.message());
-            self.changed.insert(job.name.clone());
+            self.changed.insert(job.stored.name.clone());
         }
         true
     }
@@ -87,16 +76,24 @@ impl JobScheduler {
 
         let (name, index) = subject.split_once(':').unwrap_or((subject, ""));
         let Some(job) = self.jobs.get_mut(name) else { return };
+        let Job { stored, service, placement, transfers, demand, .. } = &mut **job;
+        let context = &self.context;
         match index.parse() {
             Ok(index) => {
-                job.on_vacancy_report(index, agents.first());
-                job.on_agent_report(&self.context, index, agents.first());
+                if let Some((pin, report)) = stored.pins.get(&index).zip(agents.first())
+                    && report.id() == pin.agent
+                    && !report.offerable()
+                {
+                    service.vacancies.mark_evicted(index);
+                }
+                placement.inquiries.on_report(stored, &placement.ports, context, index, agents.first());
             }
             Err(_) if subject.ends_with(VOLUME_PROBE_SUFFIX) => {
-                job.on_unclaimed_volumes(&self.context, agents)
+                let rejections = placement.volume_search.on_report(stored, transfers, context, agents);
+                demand.note_rejections(context, rejections);
             }
-            Err(_) => job.on_closed_agents(self.context.now_ms, agents),
+            Err(_) => placement.spread.on_closed_agents(stored, context.now_ms, agents),
         }
-        self.changed.insert(job.name.clone());
+        self.changed.insert(job.stored.name.clone());
     }
 }

@@ -7,14 +7,17 @@ use std::collections::BTreeMap;
 use tepui_proto::placement::parse_stand_in_ports;
 use tepui_proto::resources::Resources;
 
+use super::fixed_ports::PortClaims;
 use super::need::Need;
-use super::owner::{Misfit, Owner, filter_reserved, reserve};
+use super::owner::{Misfit, Owner, filter_reserved, find_kept, reserve};
 use super::planner::find_unmet_constraint;
+use super::successor::Inquiries;
 use crate::calls;
 use crate::context::{Context, Deadlines};
-use crate::job::Job;
+use crate::obstacle::Obstacle;
 use crate::offers::{AgentOffer, OfferPool};
 use crate::spec::TaskTemplate;
+use crate::storage::job::StoredJob;
 use crate::storage::records::{PinRecord, RecordId, TaskRecord};
 use crate::volumes::{destroy_volumes, grow_volumes, measure_volumes};
 
@@ -99,7 +102,7 @@ impl Owner {
         task: &TaskTemplate,
         lacking: &Need,
         offer: &mut AgentOffer,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Obstacle> {
         let selection = lacking.select(task, &offer.free, context.next_port)?;
         if let Some((_, port)) = selection.new_ports.last() {
             context.next_port = port.wrapping_add(1);
@@ -143,29 +146,48 @@ impl Owner {
     }
 }
 
-impl Job {
+#[derive(Default)]
+pub(super) struct Upkeep {
+    /// By index.
+    chores: BTreeMap<u32, Chore>,
+    /// When an owner looks at a new offer even if its agent has not changed.
+    next_look_ms: Option<u64>,
+}
+
+impl Upkeep {
+    pub(super) fn chores(&self) -> &BTreeMap<u32, Chore> {
+        &self.chores
+    }
+
     /// Determines which owners need offers. Returns whether offers that were declined may now be of use to one.
-    pub(super) fn update_chores(&mut self, context: &Context, deadlines: &mut Deadlines) -> bool {
-        if self.placement.owners.is_empty() {
-            self.placement.chores.clear();
+    pub(super) fn update_chores(
+        &mut self,
+        job: &StoredJob,
+        ports: &PortClaims,
+        inquiries: &Inquiries,
+        context: &Context,
+        deadlines: &mut Deadlines,
+    ) -> bool {
+        if job.owners.is_empty() {
+            self.chores.clear();
             return false;
         }
 
-        let desired = self.desired_indexes();
-        let tasks = self.index_tasks();
+        let desired = job.desired_indexes();
+        let tasks = job.index_tasks();
         let mut chores = BTreeMap::new();
-        for (index, owner) in &self.placement.owners {
+        for (index, owner) in &job.owners {
             let task = tasks.get(index).copied();
-            let chore = if self.placement.inquiries.contains_key(index) {
+            let chore = if inquiries.contains(*index) {
                 // The inquiry looks at the offers, each of which may be observed only once.
                 None
             } else if !desired.contains(index) {
                 (!owner.spare(task).is_empty()).then_some(Chore::Release)
             } else if task.is_some() {
                 let has_spare = !owner.spare(task).is_empty();
-                (has_spare && !owner.find_surplus(task, self.find_kept(owner)).is_empty())
+                (has_spare && !owner.find_surplus(task, find_kept(job, owner)).is_empty())
                     .then_some(Chore::Release)
-            } else if self.should_leave(*index, owner) {
+            } else if should_leave(job, ports, *index, owner) {
                 Some(Chore::Leave)
             } else {
                 Some(Chore::Prepare)
@@ -175,96 +197,104 @@ impl Job {
             }
         }
 
-        let state = &mut self.placement;
-        let is_new = chores.iter().any(|(index, chore)| state.chores.get(index) != Some(chore));
-        state.chores = chores;
+        let is_new = chores.iter().any(|(index, chore)| self.chores.get(index) != Some(chore));
+        self.chores = chores;
 
-        let is_due = state.next_look_ms.is_some_and(|at_ms| at_ms <= context.now_ms);
-        let is_active = |index: &u32| state.chores.contains_key(index) || state.inquiries.contains_key(index);
-        let active = state.owners.iter().filter(|(index, _)| is_active(index));
+        let is_due = self.next_look_ms.is_some_and(|at_ms| at_ms <= context.now_ms);
+        let is_active = |index: &u32| self.chores.contains_key(index) || inquiries.contains(*index);
+        let active = job.owners.iter().filter(|(index, _)| is_active(index));
         let next_look_ms = active.filter_map(|(_, owner)| owner.next_look_ms(context.now_ms)).min();
-        state.next_look_ms = next_look_ms;
+        self.next_look_ms = next_look_ms;
         if let Some(at_ms) = next_look_ms {
             deadlines.add(at_ms);
         }
         is_new || is_due
     }
+}
 
-    fn should_leave(&self, index: u32, owner: &Owner) -> bool {
-        let is_stuck = |pin: &PinRecord| !pin.created && self.placement.refusals.contains_key(&pin.agent);
-        !owner.record.may_have_data && self.pins.get(&index).is_some_and(is_stuck)
-    }
+fn should_leave(job: &StoredJob, ports: &PortClaims, index: u32, owner: &Owner) -> bool {
+    let is_stuck = |pin: &PinRecord| !pin.created && ports.is_refused(&pin.agent);
+    !owner.record.may_have_data && job.pins.get(&index).is_some_and(is_stuck)
+}
 
-    /// Does the chores for which there is an offer.
-    pub(super) fn do_chores(&mut self, context: &mut Context, pool: &mut OfferPool, scope: OfferScope<'_>) {
-        for (index, chore) in self.placement.chores.clone() {
-            let Some(offer) = self.pins.get(&index).and_then(|pin| pool.agents.get_mut(&pin.agent)) else {
-                continue;
-            };
-            let Some(mut owner) = self.placement.owners.remove(&index) else { continue };
+/// The chore of one owner.
+pub(super) struct OwnerChore<'a> {
+    pub(super) index: u32,
+    pub(super) chore: Chore,
+    /// The version of its next task.
+    pub(super) version: u64,
+    pub(super) ports: &'a mut PortClaims,
+}
 
-            let before = owner.record.clone();
-            let is_gone = match scope {
-                OfferScope::Ordinary => self.do_chore(context, index, chore, &mut owner, offer),
-                // The offer may hold what a task has just left that ran without a reservation.
-                OfferScope::Directed(name) if chore == Chore::Prepare => {
-                    let is_meant = owner.record.held.is_empty() || name == self.name_instance_demand(index);
-                    if is_meant && let Some(spare) = owner.observe(None, offer, false, context.now_ms) {
-                        self.prepare(context, index, &mut owner, &spare, offer);
-                    }
-                    false
+impl OwnerChore<'_> {
+    /// Does the chore if its agent has an offer. Returns why the rollout must fail, if it must.
+    pub(super) fn run(
+        &mut self,
+        job: &mut StoredJob,
+        context: &mut Context,
+        pool: &mut OfferPool,
+        scope: OfferScope<'_>,
+    ) -> Option<String> {
+        let Self { index, chore, .. } = *self;
+        let offer = pool.agents.get_mut(&job.pins.get(&index)?.agent)?;
+        let mut owner = job.owners.remove(&index)?;
+
+        let before = owner.record.clone();
+        let is_gone = match scope {
+            OfferScope::Ordinary => self.do_chore(job, context, &mut owner, offer),
+            // The offer may hold what a task has just left that ran without a reservation.
+            OfferScope::Directed(name) if chore == Chore::Prepare => {
+                let is_meant = owner.record.held.is_empty() || name == job.name_instance_demand(index);
+                if is_meant && let Some(spare) = owner.observe(None, offer, false, context.now_ms) {
+                    self.prepare(job, context, &mut owner, &spare, offer);
                 }
-                OfferScope::Directed(_) => false,
-            };
+                false
+            }
+            OfferScope::Directed(_) => false,
+        };
 
-            let has_changed = owner.record != before;
-            let misfit = owner.misfit.take_if(|misfit| misfit.since_ms + MISFIT_TIMEOUT_MS <= context.now_ms);
-            self.placement.owners.insert(index, owner);
-            if has_changed {
-                self.unsaved.insert(RecordId::Reservation { index });
-                self.publish_fixed_ports(context);
-            }
-            if is_gone {
-                self.set_pin(index, None);
-                self.demand.renewed = true;
-            }
-
-            // The rollout's own deadline is minutes away, and does not run for an instance that was evicted.
-            let is_on_trial = self.record.failed_version.is_none()
-                && self.record.stable_version != Some(self.record.version);
-            if let Some(misfit) = misfit
-                && misfit.version == self.record.version
-                && chore == Chore::Prepare
-                && is_on_trial
-            {
-                self.fail_rollout(context.now_ms, &misfit.reason);
-            }
+        let has_changed = owner.record != before;
+        let misfit = owner.misfit.take_if(|misfit| misfit.since_ms + MISFIT_TIMEOUT_MS <= context.now_ms);
+        job.owners.insert(index, owner);
+        if has_changed {
+            job.unsaved.insert(RecordId::Reservation { index });
+            self.ports.publish(job, context);
         }
+        if is_gone {
+            job.set_pin(index, None);
+            job.renews_offers = true;
+        }
+
+        // The rollout's own deadline is minutes away, and does not run for an instance that was evicted.
+        let is_on_trial =
+            job.record.failed_version.is_none() && job.record.stable_version != Some(job.record.version);
+        let misfit = misfit.filter(|misfit| misfit.version == job.record.version)?;
+        (chore == Chore::Prepare && is_on_trial).then_some(misfit.reason)
     }
 
     /// Returns whether the owner has left its agent.
     fn do_chore(
         &self,
+        job: &StoredJob,
         context: &mut Context,
-        index: u32,
-        chore: Chore,
         owner: &mut Owner,
         offer: &mut AgentOffer,
     ) -> bool {
+        let Self { index, chore, .. } = *self;
         let now_ms = context.now_ms;
-        let task = self.tasks.values().map(|task| &task.record).find(|task| task.index == index);
+        let task = job.tasks.values().map(|task| &task.record).find(|task| task.index == index);
         // Without the volumes, a task that was given up may still run, or another framework may have the offer.
-        let is_created = self.pins.get(&index).is_some_and(|pin| pin.created);
+        let is_created = job.pins.get(&index).is_some_and(|pin| pin.created);
         let has_volumes = measure_volumes(&offer.free, &owner.record.volume_id, 1).is_some();
         let is_complete = task.is_some() || has_volumes || !is_created;
         let Some(spare) = owner.observe(task, offer, is_complete, now_ms) else { return false };
 
         match chore {
-            Chore::Prepare if task.is_none() => self.prepare(context, index, owner, &spare, offer),
+            Chore::Prepare if task.is_none() => self.prepare(job, context, owner, &spare, offer),
             Chore::Prepare => {}
             Chore::Release => {
-                let is_desired = self.desired_indexes().contains(&index);
-                let kept = if is_desired { self.find_kept(owner) } else { Need::default() };
+                let is_desired = job.desired_indexes().contains(&index);
+                let kept = if is_desired { find_kept(job, owner) } else { Need::default() };
                 owner.release(&owner.find_surplus(task, kept), offer, now_ms);
             }
             Chore::Leave => {
@@ -278,15 +308,16 @@ impl Job {
     /// Makes the place of an owner without a task fit the current version.
     fn prepare(
         &self,
+        job: &StoredJob,
         context: &mut Context,
-        index: u32,
         owner: &mut Owner,
         spare: &Resources,
         offer: &mut AgentOffer,
     ) {
-        let spec = self.spec_to_start(index);
+        let index = self.index;
+        let spec = &job.specs[&self.version];
         let task = &spec.task;
-        let Some(pin) = self.pins.get(&index) else { return };
+        let Some(pin) = job.pins.get(&index) else { return };
         // A first launch reserves everything together with the volumes.
         let count = task.persistent_volumes.len();
         let Some(sizes_mb) = measure_volumes(&offer.free, &owner.record.volume_id, count) else { return };
@@ -297,15 +328,15 @@ impl Job {
         let ports = task.fixed_ports.values().copied();
         let result = find_unmet_constraint(spec, &offer.host, &offer.attributes)
             .map_or(Ok(()), Err)
-            .and_then(|()| self.check_fixed_ports(context, ports, &pin.agent, &pin.host, Some(index)))
+            .and_then(|()| self.ports.check(job, context, ports, &pin.agent, &pin.host, Some(index)))
             .and_then(|()| owner.acquire(context, task, &lacking, offer));
 
-        let version = self.record.version;
+        let version = job.record.version;
         let earlier = owner.misfit.take().filter(|misfit| misfit.version == version);
         let since_ms = earlier.map_or(context.now_ms, |misfit| misfit.since_ms);
         match result {
             Ok(_) => owner.grow(task, offer, context.now_ms),
-            Err(obstacle) if self.would_rollback_fit(owner, spare, offer) => {
+            Err(obstacle) if would_rollback_fit(job, owner, spare, offer) => {
                 let reason =
                     format!("instance {index} is down, and cannot start on {}: {obstacle}", pin.host);
                 owner.misfit = Some(Misfit { version, since_ms, reason });
@@ -313,17 +344,17 @@ impl Job {
             Err(_) => {}
         }
     }
+}
 
-    /// Returns whether the current version is on trial, and the stable one could start from this offer.
-    fn would_rollback_fit(&self, owner: &Owner, spare: &Resources, offer: &AgentOffer) -> bool {
-        let Some(stable) = self.record.stable_version else { return false };
-        let spec = &self.specs[&stable];
-        let mut lacking = owner.need(&spec.task);
-        lacking.take(spare);
+/// Returns whether the current version is on trial, and the stable one could start from this offer.
+fn would_rollback_fit(job: &StoredJob, owner: &Owner, spare: &Resources, offer: &AgentOffer) -> bool {
+    let Some(stable) = job.record.stable_version else { return false };
+    let spec = &job.specs[&stable];
+    let mut lacking = owner.need(&spec.task);
+    lacking.take(spare);
 
-        stable != self.record.version
-            && self.record.failed_version.is_none()
-            && find_unmet_constraint(spec, &offer.host, &offer.attributes).is_none()
-            && lacking.select(&spec.task, &offer.free, 0).is_ok()
-    }
+    stable != job.record.version
+        && job.record.failed_version.is_none()
+        && find_unmet_constraint(spec, &offer.host, &offer.attributes).is_none()
+        && lacking.select(&spec.task, &offer.free, 0).is_ok()
 }

@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::upkeep::OfferScope;
-use crate::context::{Context, Deadlines, JobName};
-use crate::job::Job;
+use crate::context::JobName;
 use crate::offers::OfferPool;
 use crate::scheduler::JobScheduler;
 
@@ -14,59 +13,18 @@ use crate::scheduler::JobScheduler;
 pub(crate) struct Watch {
     pub(crate) jobs: BTreeSet<JobName>,
     needs_offers: bool,
-    are_demands_stale: bool,
+    pub(super) are_demands_stale: bool,
 }
 
-impl Job {
-    /// Records whether the job watches offers, and whether it needs fresh ones.
-    pub(super) fn update_watch(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
-        let had_inquiries = !self.placement.inquiries.is_empty();
-        self.close_inquiries();
-        let has_new_chore = self.update_chores(context, deadlines);
-
-        let state = &mut self.placement;
-        let needs_offers = std::mem::take(&mut state.needs_offers) || has_new_chore || self.demand.renewed;
-        context.watch.are_demands_stale |= had_inquiries;
-        if state.chores.is_empty() && state.inquiries.is_empty() && !self.transfers.wants_offers() {
-            context.watch.jobs.remove(&self.name);
-            return;
+impl Watch {
+    /// Records whether a job watches offers, and whether it needs fresh ones.
+    pub(super) fn update(&mut self, job: &JobName, is_watching: bool, needs_offers: bool) {
+        if is_watching {
+            self.jobs.insert(job.clone());
+            self.needs_offers |= needs_offers;
+        } else {
+            self.jobs.remove(job);
         }
-
-        context.watch.jobs.insert(self.name.clone());
-        if needs_offers {
-            state.seen_generation = 0;
-            context.watch.needs_offers = true;
-        }
-    }
-
-    pub(crate) fn has_inquiries(&self) -> bool {
-        !self.placement.inquiries.is_empty()
-    }
-
-    /// Returns whether any offer was from an agent of interest.
-    fn review(&mut self, context: &mut Context, pool: &mut OfferPool, scope: OfferScope<'_>) -> bool {
-        let seen = match scope {
-            OfferScope::Ordinary => std::mem::replace(&mut self.placement.seen_generation, pool.generation),
-            OfferScope::Directed(_) => 0,
-        };
-        let has_transfers =
-            scope == OfferScope::Ordinary && seen != pool.generation && self.transfers.wants_offers();
-        if has_transfers {
-            self.destroy_obsolete(context.now_ms, pool);
-            self.prepare_targets(context, pool);
-        }
-
-        let is_new = |agent: &String| pool.agents.get(agent).is_some_and(|offer| offer.generation > seen);
-        let pins = self.pins.values().map(|pin| &pin.agent);
-        if seen == pool.generation
-            || !pins.chain(self.tasks.values().map(|task| &task.record.agent)).any(is_new)
-        {
-            return has_transfers;
-        }
-
-        self.do_chores(context, pool, scope);
-        self.review_inquiries(context, pool, scope);
-        true
     }
 }
 
@@ -106,7 +64,7 @@ impl JobScheduler {
         if std::mem::take(&mut self.context.fixed_ports.has_released) {
             for (.., name) in &self.queue {
                 let Some(job) = self.jobs.get_mut(name) else { continue };
-                if !job.specs[&job.version_to_place()].task.fixed_ports.is_empty() {
+                if !job.spec_to_place().task.fixed_ports.is_empty() {
                     job.demand.seen_generation = 0;
                     self.needs_placement = true;
                     self.stated.mark_stale();

@@ -9,8 +9,9 @@ use tepui_proto::dns::{DOMAIN_VARIABLE, service_name};
 
 use super::is_pinned;
 use crate::context::JobName;
-use crate::job::{Job, WaitingReason};
+use crate::job::WaitingReason;
 use crate::scheduler::JobScheduler;
+use crate::storage::job::StoredJob;
 use crate::storage::records::RecordId;
 
 const MAX_LISTED_DEPENDENTS: usize = 20;
@@ -26,65 +27,43 @@ pub(crate) enum StartGate {
     Open,
 }
 
-impl Job {
-    pub(crate) fn set_gate(&mut self, gate: StartGate) {
-        self.service.gate = gate;
-        self.unsaved.insert(RecordId::Gate);
+impl StartGate {
+    pub(crate) fn set(&mut self, job: &mut StoredJob, gate: StartGate) {
+        *self = gate;
+        job.unsaved.insert(RecordId::Gate);
     }
 
     /// Opens a gate that has nothing to wait for, or that a driver of an earlier release has ignored.
-    pub(super) fn open_obsolete_gate(&mut self) {
-        let is_running = || self.tasks.values().any(|task| task.record.stop.is_none());
-        if self.service.gate == StartGate::Closed && (self.spec().after.is_empty() || is_running()) {
-            self.set_gate(StartGate::Open);
+    pub(super) fn open_if_obsolete(&mut self, job: &mut StoredJob) {
+        let is_running = || job.tasks.values().any(|task| task.record.stop.is_none());
+        if *self == StartGate::Closed && (job.spec().after.is_empty() || is_running()) {
+            self.set(job, StartGate::Open);
         }
     }
 
-    pub(crate) fn awaits_dependencies(&self) -> bool {
-        let is_closed = match self.service.gate {
-            StartGate::Initial => !self.has_run(),
+    /// Returns whether the job is a service that waits for its dependencies.
+    pub(crate) fn holds(&self, job: &StoredJob) -> bool {
+        let is_closed = match *self {
+            StartGate::Initial => !job.has_run(),
             StartGate::Closed => true,
             StartGate::Open => false,
         };
-        is_closed && self.is_service() && !self.record.stopped && !self.spec().after.is_empty()
-    }
-
-    pub(crate) fn has_run(&self) -> bool {
-        !self.pins.is_empty() || !self.tasks.is_empty() || self.record.stable_version.is_some()
-    }
-
-    /// Returns the job's result for a dependent that began at this time. A service succeeds when all its instances are
-    /// healthy.
-    pub(crate) fn result_for_dependent(&self, started_at_ms: u64) -> JobState {
-        if !self.is_service() || self.record.stopped {
-            return self.result_for(started_at_ms);
-        }
-
-        let ready = self.tasks.values().filter(|task| task.confirmed && task.is_serving());
-        let ready: BTreeSet<u32> = ready.map(|task| task.record.index).collect();
-        let desired = self.desired_indexes();
-        if !desired.is_empty() && desired.is_subset(&ready) { JobState::Succeeded } else { JobState::Pending }
-    }
-
-    /// Returns what a dependent waits for while the result is pending.
-    pub(crate) fn describe_wait(&self) -> String {
-        let goal = if self.is_service() { "be ready" } else { "succeed" };
-        format!("waiting for job '{}' to {goal}", self.name)
+        is_closed && job.is_service() && !job.record.stopped && !job.spec().after.is_empty()
     }
 }
 
 impl JobScheduler {
     /// Returns the first active jobs that start after a job, or that use its DNS name.
-    pub(crate) fn list_dependents(&self, job: &Job) -> Vec<String> {
+    pub(crate) fn list_dependents(&self, job: &StoredJob) -> Vec<String> {
         let name: &str = &job.name;
         let hosts =
             if job.is_service() { spell_service_name(&self.context.config.role, name) } else { Vec::new() };
 
-        let dependents =
-            self.jobs.values().filter(|other| other.name != job.name && other.may_launch()).filter(|other| {
-                let spec = other.spec();
-                spec.after.iter().any(|after| after == name) || hosts.iter().any(|host| spec.uses_host(host))
-            });
+        let all = self.jobs.values().map(|other| &other.stored);
+        let dependents = all.filter(|other| other.name != job.name && other.may_launch()).filter(|other| {
+            let spec = other.spec();
+            spec.after.iter().any(|after| after == name) || hosts.iter().any(|host| spec.uses_host(host))
+        });
         dependents.take(MAX_LISTED_DEPENDENTS).map(|other| other.name.to_string()).collect()
     }
 
@@ -103,12 +82,12 @@ impl JobScheduler {
 
     fn find_drain_dependents(&self, name: &JobName) -> BTreeMap<String, JobName> {
         let mut found = BTreeMap::new();
-        let Some(job) = self.jobs.get(name).filter(|job| is_pinned(job.spec())) else { return found };
-        let agents = job.tasks.values().map(|task| &task.record.agent);
+        let Some(job) = self.jobs.get(name).filter(|job| is_pinned(job.stored.spec())) else { return found };
+        let agents = job.stored.tasks.values().map(|task| &task.record.agent);
         for agent in agents.filter(|agent| self.context.is_draining(agent)) {
             let instances = self.context.instances.range((agent.clone(), JobName::default(), 0)..);
             let dependent = instances.take_while(|(other, ..)| other == agent).find(|(_, other, launch)| {
-                let task = &self.jobs[other].tasks[launch];
+                let task = &self.jobs[other].stored.tasks[launch];
                 let may_stay = task.record.stop.is_none() || task.is_stop_revocable;
                 // A rollback can restore an `after` that closes a cycle, whose jobs must not wait for each other.
                 may_stay && self.starts_after(other, name) && !self.starts_after(name, other)
@@ -136,14 +115,14 @@ impl JobScheduler {
 
     /// Lets a service start if its dependencies allow it. One that has failed may be run again, so the service waits.
     pub(crate) fn check_service_dependencies(&mut self, name: &JobName) {
-        let Some(job) = self.jobs.get(name).filter(|job| job.awaits_dependencies()) else { return };
+        let Some(job) = self.jobs.get(name).filter(|job| job.service.gate.holds(&job.stored)) else { return };
 
         let mut awaited = None;
-        for dependency in &job.spec().after {
+        for dependency in &job.stored.spec().after {
             let other = self.jobs.get(dependency.as_str());
-            let reason = match other.map(|other| (other, other.result_for_dependent(u64::MAX))) {
+            let reason = match other.map(|other| (other, other.stored.result_for_dependent(u64::MAX))) {
                 Some((_, JobState::Succeeded)) => continue,
-                Some((other, JobState::Pending)) => other.describe_wait(),
+                Some((other, JobState::Pending)) => other.stored.describe_wait(),
                 Some((_, JobState::Failed)) => format!("job '{dependency}' has failed; run it again"),
                 Some(_) => format!("job '{dependency}' is stopped; run it again"),
                 None => format!("job '{dependency}' no longer exists; run it, or remove it from `after`"),
@@ -156,7 +135,7 @@ impl JobScheduler {
         if awaited.is_some() {
             job.blocked_reason = awaited.map(WaitingReason::other);
         } else {
-            job.set_gate(StartGate::Open);
+            job.service.gate.set(&mut job.stored, StartGate::Open);
             self.changed.insert(name.clone());
         }
     }

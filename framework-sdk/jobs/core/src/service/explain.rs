@@ -1,32 +1,87 @@
 //! Explains to users why an update, a drain or an instance of a service waits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_jobs_status::{Blocked, BlockedAction, WaitingCause};
 
 use super::index::{Health, IndexState};
 use super::observe::{Observation, find_strict_budget};
 use super::plan::{Direction, HeldTask, Hold, Policy, Step};
-use crate::context::Context;
-use crate::job::{Job, WaitingReason};
+use crate::context::JobName;
+use crate::job::WaitingReason;
 use crate::spec::JobSpec;
+use crate::storage::job::StoredJob;
+use crate::volumes::transfers::Transfers;
 
 const MAX_BLOCKED_DRAINS: usize = 16;
 const MAX_NAMED_INDEXES: usize = 3;
 
-struct Explainer<'a> {
-    job: &'a Job,
-    observation: &'a Observation,
-    policy: Policy,
-    step: &'a Step,
+/// What the latest step has held back.
+#[derive(Default)]
+pub(crate) struct Holds {
+    blocked: Vec<Blocked>,
+    /// Every agent whose drain is held, although `blocked` names only some.
+    held_agents: BTreeSet<String>,
+    /// The draining agents whose instances only wait for their successors.
+    moving_agents: BTreeSet<String>,
 }
 
-impl Job {
-    /// Records what the step holds back, for the job's status.
-    pub(super) fn record_holds(&mut self, observation: &Observation, policy: Policy, step: &Step) {
-        let explainer = Explainer { job: self, observation, policy, step };
-        let update = explainer.explain_update();
-        let lost = explainer.explain_lost_instance();
+impl Holds {
+    pub(crate) fn blocked(&self) -> &[Blocked] {
+        &self.blocked
+    }
+
+    /// Returns whether an instance cannot leave a draining agent for now.
+    pub(crate) fn blocks_drain(&self, agent: &str, lacks_offers: impl FnOnce() -> bool) -> bool {
+        self.held_agents.contains(agent) || (self.moving_agents.contains(agent) && lacks_offers())
+    }
+
+    /// Returns what waits. A move whose successor waits for an offer blocks its drain.
+    pub(crate) fn list_blocked(&self, unmet_demand: Option<&WaitingReason>) -> Vec<Blocked> {
+        let mut all = self.blocked.clone();
+        let Some(obstacle) = unmet_demand else { return all };
+        for blocked in all.iter_mut().filter(|blocked| blocked.action == BlockedAction::Move) {
+            blocked.action = BlockedAction::Drain;
+            blocked.reason = format!("{}, which is not placed: {}", blocked.reason, obstacle.text);
+        }
+        all
+    }
+}
+
+/// Returns why `max_unavailable` would hold back an update to `spec` that stops instances first.
+pub(crate) fn predict_hold(job: &StoredJob, spec: &JobSpec) -> Option<String> {
+    let max_unavailable = find_strict_budget(spec).unwrap_or(spec.update.max_parallel);
+    if max_unavailable == 0 {
+        return Some("max_unavailable is 0, so no healthy instance can be stopped".to_owned());
+    }
+
+    // An unhealthy instance would be replaced, but one that is missing or unheard would stay unavailable.
+    let heard = job.tasks.values().filter(|task| task.record.stop.is_none() && !task.is_unheard());
+    let heard: BTreeSet<u32> = heard.map(|task| task.record.index).collect();
+    let desired = job.desired_indexes();
+    let absent = desired.difference(&heard).filter(|index| spec.per_agent || **index < spec.count).count();
+    (absent >= max_unavailable as usize).then(|| {
+        format!(
+            "max_unavailable is {max_unavailable}, and {absent} of {} instances are missing or do not respond",
+            desired.len()
+        )
+    })
+}
+
+pub(super) struct Explainer<'a> {
+    pub(super) job: &'a StoredJob,
+    pub(super) drain_dependents: &'a BTreeMap<String, JobName>,
+    pub(super) observation: &'a Observation,
+    pub(super) policy: Policy,
+    pub(super) step: &'a Step,
+}
+
+impl Explainer<'_> {
+    /// Returns what the step holds back, and why the job waits.
+    pub(super) fn explain(&self, transfers: &Transfers) -> (Holds, Option<WaitingReason>) {
+        let Self { job, policy, step, .. } = self;
+        let update = self.explain_update();
+        let lost = self.explain_lost_instance();
 
         let mut blocked = Vec::from_iter(lost);
         if let Some((reason, true)) = &update {
@@ -37,7 +92,7 @@ impl Job {
         let mut held_agents = BTreeSet::new();
         let mut moving_agents = BTreeSet::new();
         for (position, held) in step.held_drains.iter().enumerate() {
-            let agent = &self.tasks[&held.launch].record.agent;
+            let agent = &job.tasks[&held.launch].record.agent;
             // A successor of a version that has failed is not expected to become healthy.
             let is_moving = held.hold == Hold::Successor && policy.direction != Direction::Halted;
             let agents = if is_moving { &mut moving_agents } else { &mut held_agents };
@@ -45,70 +100,18 @@ impl Job {
 
             if position < MAX_BLOCKED_DRAINS {
                 let action = if is_moving { BlockedAction::Move } else { BlockedAction::Drain };
-                blocked.push(Blocked {
-                    action,
-                    agent_id: Some(agent.clone()),
-                    reason: explainer.describe(held),
-                });
+                blocked.push(Blocked { action, agent_id: Some(agent.clone()), reason: self.describe(held) });
             }
         }
 
-        let is_transfer = step.held_drains.first().is_some_and(|held| self.transfers.holds(held.index));
+        let is_transfer = step.held_drains.first().is_some_and(|held| transfers.holds(held.index));
         let waiter = if is_transfer { "a copy of volumes" } else { "a drain" };
         let reason = reason.or_else(|| Some(format!("{waiter} waits: {}", blocked.first()?.reason)));
         let checked = step.held_updates.iter().find(|held| held.hold == Hold::Checking);
-        let checking =
-            checked.map(|held| WaitingReason::new(WaitingCause::Checking, explainer.describe(held)));
-        self.blocked_reason = reason.map(WaitingReason::other).or(checking);
-        self.service.blocked = blocked;
-        self.service.held_agents = held_agents;
-        self.service.moving_agents = moving_agents;
+        let checking = checked.map(|held| WaitingReason::new(WaitingCause::Checking, self.describe(held)));
+        (Holds { blocked, held_agents, moving_agents }, reason.map(WaitingReason::other).or(checking))
     }
 
-    /// Returns whether an instance cannot leave a draining agent for now.
-    pub(crate) fn blocks_drain(&self, context: &Context, agent: &str) -> bool {
-        self.service.held_agents.contains(agent)
-            || (self.service.moving_agents.contains(agent) && self.explain_demand(context).is_some())
-    }
-
-    /// Returns what waits. A move whose successor waits for an offer blocks its drain.
-    pub(crate) fn list_blocked(&self, context: &Context) -> Vec<Blocked> {
-        let mut all = self.service.blocked.clone();
-        let mut moves = all.iter_mut().filter(|blocked| blocked.action == BlockedAction::Move).peekable();
-        if moves.peek().is_some()
-            && let Some(obstacle) = self.explain_demand(context)
-        {
-            for blocked in moves {
-                blocked.action = BlockedAction::Drain;
-                blocked.reason = format!("{}, which is not placed: {}", blocked.reason, obstacle.text);
-            }
-        }
-        all
-    }
-
-    /// Returns why `max_unavailable` would hold back an update to `spec` that stops instances first.
-    pub(crate) fn predict_hold(&self, spec: &JobSpec) -> Option<String> {
-        let max_unavailable = find_strict_budget(spec).unwrap_or(spec.update.max_parallel);
-        if max_unavailable == 0 {
-            return Some("max_unavailable is 0, so no healthy instance can be stopped".to_owned());
-        }
-
-        // An unhealthy instance would be replaced, but one that is missing or unheard would stay unavailable.
-        let heard = self.tasks.values().filter(|task| task.record.stop.is_none() && !task.is_unheard());
-        let heard: BTreeSet<u32> = heard.map(|task| task.record.index).collect();
-        let desired = self.desired_indexes();
-        let absent =
-            desired.difference(&heard).filter(|index| spec.per_agent || **index < spec.count).count();
-        (absent >= max_unavailable as usize).then(|| {
-            format!(
-                "max_unavailable is {max_unavailable}, and {absent} of {} instances are missing or do not respond",
-                desired.len()
-            )
-        })
-    }
-}
-
-impl Explainer<'_> {
     /// Returns why the update waits, and whether that lasts until someone acts or an agent returns. Returns `None`
     /// while it only waits for its own replacements to stop and start.
     fn explain_update(&self) -> Option<(String, bool)> {
@@ -149,7 +152,7 @@ impl Explainer<'_> {
             Hold::Budget => self.describe_budget(held.index),
             Hold::Unplaceable(reason) => reason.clone(),
             Hold::Dependent => {
-                let dependent = &self.job.service.drain_dependents[&task.agent];
+                let dependent = &self.drain_dependents[&task.agent];
                 format!("job '{dependent}' starts after it, and leaves the agent first")
             }
             Hold::EarlierDrain => "another instance leaves first, for a drain that began earlier".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! observe ──► index states ──► plan ──► tasks to start and stop
-//!                  └─► trials ─►├─────► rollout: complete or fail an update or a restart
+//!               └─► vacancies ─►├─────► rollout: complete or fail an update or a restart
 //!                               └─────► explain: why a task is held
 //! ```
 //!
@@ -14,59 +14,41 @@ mod index;
 mod observe;
 mod plan;
 mod rollout;
-mod trials;
+mod stored;
+mod vacancies;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use tepui_jobs_status::{Blocked, WaitingCause};
+use tepui_jobs_status::WaitingCause;
 
 pub(crate) use self::dependencies::StartGate;
+pub(crate) use self::explain::predict_hold;
+use self::explain::{Explainer, Holds};
 use self::index::IndexState;
-use self::observe::Observation;
-use self::plan::{Placement, Step, plan_step};
-use self::rollout::{Progress, RestartState, RolloutClock};
+use self::observe::{Observation, Observer, derive_policy};
+pub(crate) use self::plan::Placement;
+use self::plan::{Step, plan_step};
+use self::rollout::{Failure, Progress, Rollout, measure_progress};
+pub(crate) use self::vacancies::Vacancies;
+use crate::command::Rejection;
 use crate::context::{Context, Deadlines, JobName};
-use crate::job::{Job, WaitingReason, backoff_ms};
-use crate::placement::Successor;
+use crate::job::{Job, WaitingReason};
 use crate::spec::JobSpec;
+use crate::storage::job::StoredJob;
 use crate::storage::records::{StopCause, TaskRecord};
 use crate::tasks::TaskEnd;
-
-/// An instance that was healthy for this long restarts with the initial delay.
-const BACKOFF_RESET_MS: u64 = 60_000;
 
 /// The state of a service beyond its job record. A successor does without most of it.
 #[derive(Default)]
 pub(crate) struct ServiceState {
     /// Indexes that need a task now.
     pub(crate) wanted: Vec<u32>,
-    /// Consecutive failures and the end of the backoff, by index.
-    pub(crate) backoffs: BTreeMap<u32, (u16, u64)>,
-    vacant_since_ms: BTreeMap<u32, u64>,
-    /// Vacant indexes whose agent has been seen draining, deactivated or lost.
-    pub(crate) evicted: BTreeSet<u32>,
-    /// Vacant indexes whose task had the stable version, and ended without being told to stop.
-    interrupted: BTreeSet<u32>,
-    /// Vacant indexes that start on the stable version instead of the current one.
-    restored: BTreeSet<u32>,
-    /// No index has been available since before the latest rollout or restart began. This is stored.
-    pub(crate) is_repair: bool,
-    /// Whether this driver has observed the service before.
-    is_observed: bool,
+    pub(crate) vacancies: Vacancies,
     pub(crate) gate: StartGate,
     /// For each draining agent, a service that starts after this one and has yet to leave it.
     drain_dependents: BTreeMap<String, JobName>,
-    /// The current version is the target of a rollback, and has not had all its instances since.
-    pub(crate) is_rolling_back: bool,
-    clock: RolloutClock,
-    /// The event that reported the failure of the latest rollout.
-    pub(crate) rollout_failure: Option<String>,
-    pub(crate) restart: RestartState,
-    pub(crate) blocked: Vec<Blocked>,
-    /// Every agent whose drain is held, although `blocked` names only some.
-    held_agents: BTreeSet<String>,
-    /// The draining agents whose instances only wait for their successors.
-    moving_agents: BTreeSet<String>,
+    pub(crate) rollout: Rollout,
+    pub(crate) holds: Holds,
     pub(crate) check_pins_at_ms: u64,
 }
 
@@ -75,57 +57,79 @@ pub(crate) fn is_pinned(spec: &JobSpec) -> bool {
     spec.per_agent || !spec.task.persistent_volumes.is_empty()
 }
 
-impl From<Successor> for Placement {
-    fn from(successor: Successor) -> Self {
-        match successor {
-            Successor::Beside => Self::Beside,
-            Successor::AfterStop => Self::AfterStop,
-            Successor::Blocked(reason) if reason.cause == WaitingCause::Checking => Self::Checking,
-            Successor::Blocked(reason) => Self::Blocked(reason.text.into_owned()),
+impl ServiceState {
+    pub(crate) fn switch_version(&mut self, job: &mut StoredJob, now_ms: u64, version: u64) {
+        self.rollout.switch_version(job, now_ms, version);
+        if job.is_service() {
+            self.begin_rollout(job);
+        }
+    }
+
+    pub(crate) fn fail_rollout(&mut self, job: &mut StoredJob, now_ms: u64, reason: &str) {
+        if self.rollout.fail(job, now_ms, reason) {
+            self.begin_rollout(job);
+        }
+    }
+
+    fn begin_rollout(&mut self, job: &mut StoredJob) {
+        self.wanted.clear();
+        self.check_pins_at_ms = 0;
+        self.vacancies.begin_rollout(job);
+    }
+
+    /// Has every task that exists now replaced.
+    pub(crate) fn begin_restart(&mut self, job: &mut StoredJob, context: &Context) -> Result<(), Rejection> {
+        if job.is_halted() {
+            return Err(Rejection::Conflict(format!(
+                "version {} of job '{}' has failed; run its file to try it again, or roll it back",
+                job.record.version, job.name
+            )));
+        }
+
+        job.set_restart(Some(context.record.last_launch));
+        job.renews_offers = true;
+        self.rollout.reset(context.now_ms);
+        self.check_pins_at_ms = 0;
+        self.vacancies.begin_rollout(job);
+        job.log(context.now_ms, "restarting");
+        Ok(())
+    }
+
+    pub(crate) fn on_end(&mut self, job: &mut StoredJob, now_ms: u64, task: &TaskRecord, outcome: TaskEnd) {
+        job.renews_offers = true;
+        self.check_pins_at_ms = 0;
+        if self.vacancies.on_end(job, now_ms, task, outcome) {
+            self.rollout.count_failure(job, task);
         }
     }
 }
 
 impl Job {
-    pub(crate) fn desired_indexes(&self) -> BTreeSet<u32> {
-        if self.record.stopped {
-            BTreeSet::new()
-        } else if self.spec().per_agent {
-            self.pins.keys().copied().collect()
-        } else {
-            (0..self.record.count).collect()
-        }
-    }
-
     /// Returns how many tasks can start now.
     pub(crate) fn advance_service(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
         self.give_up_replaced(context);
-        self.check_transfers(context, deadlines);
-        self.look_for_unclaimed_volumes(context, deadlines);
+        self.placement.needs_offers |= self.transfers.advance(&mut self.stored, context, deadlines);
+        self.placement.volume_search.advance(&self.stored, context, deadlines);
         self.check_pins(context, deadlines);
-        self.open_obsolete_gate();
+        self.service.gate.open_if_obsolete(&mut self.stored);
 
-        let restored = self.service.restored.clone();
+        let restored = self.service.vacancies.restored().clone();
         let (mut step, progress) = self.plan_service(context, deadlines);
         self.record_failed_check();
-        if context.subscribed_at_ms.is_some() {
-            let has_failed = self.check_rollout(context, progress, deadlines)
-                || self.check_restart(context, progress, deadlines);
-            if has_failed {
-                step = self.plan_service(context, deadlines).0;
-            }
+        if context.subscribed_at_ms.is_some() && self.check_progress(context, progress, deadlines) {
+            step = self.plan_service(context, deadlines).0;
         }
 
         // Another version may fit offers that were declined.
-        self.demand.renewed |= self.service.restored != restored;
+        self.stored.renews_offers |= *self.service.vacancies.restored() != restored;
 
         for launch in step.stop {
-            self.stop_task(context, launch, StopCause::Unwanted);
+            self.stored.stop_task(context, launch, StopCause::Unwanted);
         }
         for launch in step.budgeted {
-            self.tasks.entry(launch).and_modify(|task| task.is_stop_revocable = true);
+            self.stored.tasks.entry(launch).and_modify(|task| task.is_stop_revocable = true);
         }
-        if self.awaits_dependencies() {
+        if self.service.gate.holds(&self.stored) {
             step.start.clear();
         }
 
@@ -135,17 +139,20 @@ impl Job {
         }
         step.start.retain(|index| !self.transfers.holds(*index));
 
-        if let Some(text) = step.start.iter().find_map(|index| self.explain_away_agent(*index)) {
+        let search = &self.placement.volume_search;
+        if let Some(text) =
+            step.start.iter().find_map(|index| search.explain_away_agent(&self.stored, *index))
+        {
             self.blocked_reason = Some(WaitingReason::other(text));
-            step.start.retain(|index| !self.may_adopt_volumes(*index));
+            step.start.retain(|index| !search.may_adopt(&self.stored, *index));
         }
 
         let missing = step.start.len();
         step.start.retain(|index| {
-            self.service.backoffs.get(index).is_none_or(|(_, end_ms)| deadlines.is_due(*end_ms))
+            self.service.vacancies.backoff_end_ms(*index).is_none_or(|end_ms| deadlines.is_due(end_ms))
         });
         if step.start.len() < missing {
-            let text = format!("backing off before a restart: {}", self.last_failure());
+            let text = format!("backing off before a restart: {}", self.stored.last_failure());
             self.blocked_reason = Some(WaitingReason::new(WaitingCause::Backoff, text));
         }
 
@@ -155,15 +162,16 @@ impl Job {
 
     /// Puts the report of a new instance that does not pass its checks before the reason why a rollout waits.
     fn record_failed_check(&mut self) {
-        if self.record.stable_version == Some(self.record.version) && self.restart_through.is_none() {
+        let job = &self.stored;
+        if job.record.stable_version == Some(job.record.version) && job.restart_through.is_none() {
             return;
         }
 
-        let failing = self.tasks.values().find(|task| {
+        let failing = job.tasks.values().find(|task| {
             let record = &task.record;
             let is_unhealthy = record.running_at_ms.is_some() && record.healthy_at_ms.is_none();
             let has_report = !task.message.is_empty() && !task.is_unheard();
-            is_unhealthy && has_report && record.stop.is_none() && self.is_current(record)
+            is_unhealthy && has_report && record.stop.is_none() && job.is_current(record)
         });
         let Some(task) = failing else { return };
 
@@ -176,79 +184,66 @@ impl Job {
 
     /// Applies the availability rule to the tasks as they are, and records what it holds back.
     fn plan_service(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> (Step, Progress) {
-        let mut observation = self.observe(context, deadlines);
-        while let Some(launch) = self.find_excess_stop(&observation) {
-            self.revoke_stop(launch);
-            observation = self.observe(context, deadlines);
-        }
+        let Self { stored: job, service, placement, transfers, .. } = self;
+        let drain_dependents = &service.drain_dependents;
+        let vacancies = &mut service.vacancies;
+        let mut observation = loop {
+            let mut observation = Observer { job, transfers, drain_dependents }.observe(context, deadlines);
+            observation.stranded = vacancies.track(job, transfers, context, &observation, deadlines);
+            observation.turns = vacancies.share_turns(job, &observation, deadlines);
+            let Some(launch) = find_excess_stop(job, &observation) else { break observation };
+            job.revoke_stop(launch);
+        };
 
-        let policy = self.derive_policy(&observation);
-        let mut check = |launch| Placement::from(self.plan_successor(context, launch, deadlines));
+        let policy = derive_policy(job, &observation);
+        let mut check =
+            |launch| placement.inquiries.ask(job, &placement.ports, vacancies, context, launch, deadlines);
         let mut step = plan_step(policy, &observation.indexes, &mut check);
-
         step.stop.append(&mut observation.surplus);
-        self.record_holds(&observation, policy, &step);
-        let progress = self.measure_progress(&observation, &step);
+
+        let explainer = Explainer { job, drain_dependents, observation: &observation, policy, step: &step };
+        (service.holds, self.blocked_reason) = explainer.explain(transfers);
+        let progress = measure_progress(job, service, &observation, &step);
         (step, progress)
     }
 
-    /// Returns a stop that the budget no longer covers, and that can still be revoked. The shutdown delay thus also
-    /// covers a host that had failed just before the stop, but was not known to be silent yet.
-    fn find_excess_stop(&self, observation: &Observation) -> Option<u64> {
-        let task = self.tasks.values().find(|task| {
-            // Until its removal from the endpoints is committed, that commit would start the delay again.
-            let is_revocable = task.is_stop_revocable && task.unlisted_at_ms.is_some();
-            let is_healthy = task.confirmed && task.record.healthy_at_ms.is_some();
-            is_revocable && is_healthy && observation.state_of(task.record.index) == IndexState::Stopping
-        })?;
-
-        let max_unavailable = self.derive_policy(observation).max_unavailable as usize;
-        (observation.count_unavailable() > max_unavailable).then_some(task.record.launch)
+    /// Completes or fails a rollout and a restart. Returns whether one has failed.
+    fn check_progress(&mut self, context: &Context, progress: Progress, deadlines: &mut Deadlines) -> bool {
+        let rollout = &mut self.service.rollout;
+        if let Some(failure) = rollout.check_update(&mut self.stored, context, progress, deadlines) {
+            let reason = self.explain_failure(context, failure);
+            self.service.fail_rollout(&mut self.stored, context.now_ms, &reason);
+        } else if let Some(failure) = rollout.check_restart(&mut self.stored, context, progress, deadlines) {
+            let reason = self.explain_failure(context, failure);
+            self.service.rollout.fail_restart(&mut self.stored, context.now_ms, &reason);
+        } else {
+            return false;
+        }
+        true
     }
 
-    /// Returns whether a vacant index waits for the agent that it is pinned to.
-    fn lacks_agent(&self, index: u32) -> bool {
-        self.pins.get(&index).is_some_and(|pin| pin.agent_unknown || self.service.evicted.contains(&index))
-    }
-
-    fn last_failure(&self) -> &str {
-        let failure =
-            self.record.terminated.iter().rfind(|task| task.state == "failed" || task.state == "succeeded");
-        failure.map_or("a task failed", |task| &task.message)
-    }
-
-    pub(crate) fn on_instance_ended(&mut self, context: &Context, task: &TaskRecord, outcome: TaskEnd) {
-        self.demand.renewed = true;
-        self.service.check_pins_at_ms = 0;
-        if outcome == TaskEnd::Lost {
-            self.service.evicted.insert(task.index);
-        }
-        if task.stop.is_some() {
-            return;
-        }
-
-        let is_stable = self.record.stable_version == Some(task.version);
-        if is_stable {
-            self.service.interrupted.insert(task.index);
-        }
-
-        let exited = matches!(outcome, TaskEnd::Succeeded | TaskEnd::Failed);
-        let has_current_version = task.version == self.record.version;
-        let may_be_restored = is_stable && (self.takes_turns() || self.is_halted());
-        if !exited || !(has_current_version || may_be_restored) {
-            return;
-        }
-
-        let has_lasted = task.healthy_at_ms.is_some_and(|at_ms| at_ms + BACKOFF_RESET_MS <= context.now_ms);
-        let failures = if has_lasted { 0 } else { task.failures };
-        let end_ms = context.now_ms.saturating_add(backoff_ms(self.spec().restart, failures));
-        self.service.backoffs.insert(task.index, (failures.saturating_add(1), end_ms));
-
-        if has_current_version {
-            self.edit().rollout_failures = self.record.rollout_failures.saturating_add(1);
-        }
-        if self.is_current(task) {
-            self.service.restart.failures = self.service.restart.failures.saturating_add(1);
+    fn explain_failure(&self, context: &Context, failure: Failure) -> String {
+        match failure {
+            Failure::TasksFailed => self.stored.last_failure().to_owned(),
+            Failure::Overdue => {
+                let waiting = self.explain_demand(context).or_else(|| self.blocked_reason.clone());
+                let waiting = waiting.map(|reason| format!(" ({})", reason.text)).unwrap_or_default();
+                format!("an instance was not healthy within healthy_deadline{waiting}")
+            }
         }
     }
+}
+
+/// Returns a stop that the budget no longer covers, and that can still be revoked. The shutdown delay thus also
+/// covers a host that had failed just before the stop, but was not known to be silent yet.
+fn find_excess_stop(job: &StoredJob, observation: &Observation) -> Option<u64> {
+    let task = job.tasks.values().find(|task| {
+        // Until its removal from the endpoints is committed, that commit would start the delay again.
+        let is_revocable = task.is_stop_revocable && task.unlisted_at_ms.is_some();
+        let is_healthy = task.confirmed && task.record.healthy_at_ms.is_some();
+        is_revocable && is_healthy && observation.state_of(task.record.index) == IndexState::Stopping
+    })?;
+
+    let max_unavailable = derive_policy(job, observation).max_unavailable as usize;
+    (observation.count_unavailable() > max_unavailable).then_some(task.record.launch)
 }

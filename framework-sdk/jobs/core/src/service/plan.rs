@@ -87,7 +87,7 @@ pub(super) struct Step {
 }
 
 /// Where the successor of a task can start.
-pub(super) enum Placement {
+pub(crate) enum Placement {
     Beside,
     /// In the place of its predecessor.
     AfterStop,

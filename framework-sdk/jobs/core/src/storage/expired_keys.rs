@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::records::{decode, encode, hash};
+use super::records::{RecordDefect, decode, encode, hash};
 use super::store::Change;
 use crate::command::Applied;
 
@@ -38,7 +38,7 @@ impl ExpiredKeys {
         key.strip_prefix(KEY_PREFIX)?.parse().ok()
     }
 
-    pub(crate) fn load_page(&mut self, number: u64, value: &[u8], now_ms: u64) -> Result<(), String> {
+    pub(crate) fn load_page(&mut self, number: u64, value: &[u8], now_ms: u64) -> Result<(), RecordDefect> {
         let mut page: Page = decode(value)?;
         // A time from a clock that was ahead would keep all later pages too.
         page.opened_at_ms = page.opened_at_ms.min(now_ms);

@@ -1,8 +1,9 @@
 //! Persistence of jobs in registers: the stored format, the write queue and recovery.
 
-mod dns;
+pub(crate) mod dns;
 pub(crate) mod expired_keys;
 pub(crate) mod gaps;
+pub(crate) mod job;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod store;

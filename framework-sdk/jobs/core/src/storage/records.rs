@@ -34,7 +34,29 @@ const FORMAT: u8 = 1;
 #[error("cannot read the job record '{key}': {reason}")]
 pub struct RecordError {
     pub(crate) key: String,
-    pub(crate) reason: String,
+    pub(crate) reason: RecordDefect,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecordDefect {
+    #[error("it is empty")]
+    Empty,
+    #[error("it is corrupt")]
+    Corrupt,
+    #[error("it has format {0}, and this build reads {FORMAT}; upgrade the agent")]
+    UnknownFormat(u8),
+    #[error("this build does not know the key; upgrade the agent")]
+    UnknownKey,
+    #[error("its job is missing")]
+    MissingJob,
+    #[error("version {0} of its job is missing")]
+    MissingVersion(u64),
+    #[error("it has more indexes than its run")]
+    ExcessIndexes,
+    #[error(transparent)]
+    Spec(#[from] crate::spec::SpecError),
+    #[error(transparent)]
+    Time(#[from] std::num::ParseIntError),
 }
 
 /// Identifies one record of a job. A record refers only to records that sort before it.
@@ -270,16 +292,14 @@ pub(crate) fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_extend(value, vec![FORMAT]).expect("records hold only sized collections").into()
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, String> {
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RecordDefect> {
     match value {
         [FORMAT, body @ ..] => match postcard::take_from_bytes(body) {
             Ok((record, [])) => Ok(record),
-            _ => Err("it is corrupt".to_owned()),
+            _ => Err(RecordDefect::Corrupt),
         },
-        [format, ..] => {
-            Err(format!("it has format {format}, and this build reads {FORMAT}; upgrade the agent"))
-        }
-        [] => Err("it is empty".to_owned()),
+        [format, ..] => Err(RecordDefect::UnknownFormat(*format)),
+        [] => Err(RecordDefect::Empty),
     }
 }
 

@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tepui_jobs_status::{JobState, RESTORED_AT_KEY};
 
+use crate::batch::{BatchRuns, Trigger};
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
 use crate::job::Job;
-use crate::placement::{AbandonedVolumes, Owner};
+use crate::placement::{AbandonedVolumes, Owner, adopt_pins};
 use crate::service::StartGate;
 use crate::spec::JobSpec;
 use crate::storage::expired_keys::ExpiredKeys;
 use crate::storage::records::{
-    ABANDONED_KEY, PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord,
-    decode,
+    ABANDONED_KEY, PinRecord, RECORD_PREFIX, RecordDefect, RecordError, RecordId, SCHEDULER_KEY, StopCause,
+    TaskRecord, decode,
 };
 
 pub(crate) fn load_jobs(
@@ -35,7 +36,7 @@ pub(crate) fn load_jobs(
                 AbandonedVolumes::load(&value).map_err(|reason| RecordError { key, reason })?;
         } else if key == RESTORED_AT_KEY {
             let parsed = String::from_utf8_lossy(&value).parse::<u64>();
-            let time_ms = parsed.map_err(|error| RecordError { key, reason: error.to_string() })?;
+            let time_ms = parsed.map_err(|error| RecordError { key, reason: error.into() })?;
             context.restored_at_ms = time_ms.min(context.now_ms);
             if time_ms > context.now_ms {
                 // A clock that was ahead must not make every later driver skip runs.
@@ -48,29 +49,28 @@ pub(crate) fn load_jobs(
         } else if let Some((name, id)) = RecordId::parse(&key) {
             by_job.entry(name.into()).or_default().insert(id, value);
         } else if key.starts_with(RECORD_PREFIX) {
-            return Err(RecordError {
-                key,
-                reason: "this build does not know the key; upgrade the agent".to_owned(),
-            });
+            return Err(RecordError { key, reason: RecordDefect::UnknownKey });
         }
     }
 
     let mut jobs = BTreeMap::new();
     for (name, records) in by_job {
-        let mut job = Box::new(Job { name: name.clone(), ..Job::default() });
+        let mut loader = JobLoader { job: Job::new(name.clone()), tables: BTreeMap::new() };
         for (id, value) in records {
-            job.load_record(context, id, &value)
-                .map_err(|reason| RecordError { key: id.key(&name), reason })?;
+            let loaded = loader.load_record(context, id, &value);
+            loaded.map_err(|reason| RecordError { key: id.key(&name), reason })?;
         }
+        let mut job = Box::new(loader.job);
+        job.runs = BatchRuns::recover(loader.tables);
 
         // Specs alone are the rest of a purge.
-        if job.specs.contains_key(&job.record.version) {
-            job.resume_schedule(context.now_ms);
-            job.skip_restored_runs(context);
-            job.adopt_pins();
+        if job.stored.specs.contains_key(&job.stored.record.version) {
+            job.trigger.resume(&mut job.stored, context.now_ms);
+            job.trigger.skip_restored_runs(&mut job.stored, context);
+            adopt_pins(&mut job.stored);
             jobs.insert(name, job);
         } else {
-            let orphans = job.placement.owners.keys().map(|&index| RecordId::Reservation { index });
+            let orphans = job.stored.owners.keys().map(|&index| RecordId::Reservation { index });
             let orphans = orphans.chain([
                 RecordId::Gate,
                 RecordId::Exits,
@@ -89,32 +89,38 @@ pub(crate) fn load_jobs(
     Ok(jobs)
 }
 
-impl Job {
-    fn load_record(&mut self, context: &mut Context, id: RecordId, value: &[u8]) -> Result<(), String> {
+/// Reads a job's records in the order of their IDs.
+struct JobLoader {
+    job: Job,
+    tables: BTreeMap<u64, IndexTable>,
+}
+
+impl JobLoader {
+    fn load_record(&mut self, context: &mut Context, id: RecordId, value: &[u8]) -> Result<(), RecordDefect> {
         match id {
             RecordId::Spec { version } => {
-                let spec = JobSpec::decode(&decode::<String>(value)?).map_err(|error| error.to_string())?;
-                self.specs.insert(version, Box::new(spec));
+                let spec = JobSpec::decode(&decode::<String>(value)?)?;
+                self.job.stored.specs.insert(version, Box::new(spec));
             }
             RecordId::State => self.load_state(value)?,
             // These may outlive their job if an earlier release purged that.
             RecordId::Reservation { index } => {
-                _ = self.placement.owners.insert(index, Owner::new(decode(value)?))
+                _ = self.job.stored.owners.insert(index, Owner::new(decode(value)?))
             }
-            RecordId::Transfers => self.transfers = decode(value)?,
-            RecordId::Exits => self.exits = decode(value)?,
-            RecordId::Gaps => self.gaps = decode(value)?,
-            RecordId::Gate => self.service.gate = StartGate::Closed,
-            RecordId::Repair => self.service.is_repair = true,
-            RecordId::Restart => self.restart_through = Some(decode(value)?),
-            _ if !self.specs.contains_key(&self.record.version) => {
-                return Err("its job is missing".to_owned());
+            RecordId::Transfers => self.job.transfers = decode(value)?,
+            RecordId::Exits => self.job.exits = decode(value)?,
+            RecordId::Gaps => self.job.trigger = Trigger::recover(decode(value)?),
+            RecordId::Gate => self.job.service.gate = StartGate::Closed,
+            RecordId::Repair => self.job.service.vacancies.recover_repair(),
+            RecordId::Restart => self.job.stored.restart_through = Some(decode(value)?),
+            _ if !self.job.stored.specs.contains_key(&self.job.stored.record.version) => {
+                return Err(RecordDefect::MissingJob);
             }
-            RecordId::Indexes { run, page } => match self.index_tables.get_mut(&run) {
+            RecordId::Indexes { run, page } => match self.tables.get_mut(&run) {
                 Some(table) => table.load_page(page, decode(value)?)?,
-                None => _ = self.unsaved.insert(id),
+                None => _ = self.job.stored.unsaved.insert(id),
             },
-            RecordId::Pins { .. } => self.pins.extend(decode::<Vec<(u32, PinRecord)>>(value)?),
+            RecordId::Pins { .. } => self.job.stored.pins.extend(decode::<Vec<(u32, PinRecord)>>(value)?),
             RecordId::Tasks { .. } => {
                 for task in decode::<Vec<TaskRecord>>(value)? {
                     self.load_task(context, id, task)?;
@@ -130,35 +136,33 @@ impl Job {
         context: &mut Context,
         page: RecordId,
         mut task: TaskRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), RecordDefect> {
         // A time from a clock that was ahead would hold up a rollout until then.
         task.running_at_ms = task.running_at_ms.map(|at_ms| at_ms.min(context.now_ms));
         task.healthy_at_ms = task.healthy_at_ms.map(|at_ms| at_ms.min(context.now_ms));
 
         let mut is_adopted = false;
-        let active_run = self.active_runs().find(|run| run.status.run == task.run);
+        let active_run = self.job.stored.active_runs().find(|run| run.status.run == task.run);
         if let Some(run) = active_run {
             if run.canceled {
                 task.stop.get_or_insert(StopCause::Unwanted);
             }
-            is_adopted = self
-                .index_tables
-                .get_mut(&task.run)
-                .is_some_and(|table| table.adopt(task.index, task.failures));
+            is_adopted =
+                self.tables.get_mut(&task.run).is_some_and(|table| table.adopt(task.index, task.failures));
         }
 
-        if is_adopted || self.is_service() {
+        if is_adopted || self.job.stored.is_service() {
             self.require_version(task.version)?;
-            self.insert_task(context, task);
+            self.job.insert_task(context, task);
         } else {
-            self.unsaved.insert(page);
+            self.job.stored.unsaved.insert(page);
         }
         Ok(())
     }
 
-    fn load_state(&mut self, value: &[u8]) -> Result<(), String> {
-        self.record = decode(value)?;
-        let record = &self.record;
+    fn load_state(&mut self, value: &[u8]) -> Result<(), RecordDefect> {
+        self.job.stored.record = decode(value)?;
+        let record = &self.job.stored.record;
         for version in
             [Some(record.version), record.stable_version, record.previous_version].into_iter().flatten()
         {
@@ -168,12 +172,12 @@ impl Job {
         let latest = record.runs.last().filter(|run| run.status.state != JobState::Succeeded);
         for run in record.runs.iter().filter(|run| run.is_active()).chain(latest) {
             self.require_version(run.version)?;
-            self.index_tables.insert(run.status.run, IndexTable::new(self.specs[&run.version].count));
+            self.tables.insert(run.status.run, IndexTable::new(self.job.stored.specs[&run.version].count));
         }
         Ok(())
     }
 
-    fn require_version(&self, version: u64) -> Result<(), String> {
-        self.specs.get(&version).map(|_| ()).ok_or_else(|| format!("version {version} of its job is missing"))
+    fn require_version(&self, version: u64) -> Result<(), RecordDefect> {
+        self.job.stored.specs.get(&version).map(|_| ()).ok_or(RecordDefect::MissingVersion(version))
     }
 }

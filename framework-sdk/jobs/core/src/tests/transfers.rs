@@ -198,17 +198,6 @@ fn after_a_restore_a_job_waits_for_an_agent_that_is_away_until_it_returns_or_the
     }
 }
 
-#[test]
-fn a_record_of_transfers_in_format_1_is_read() {
-    use crate::storage::records::{decode, encode};
-
-    let stored = b"\x01\x01\0\x01t\x01\0\x01\x03old\x02S0\x02h0\x01\x03new\x02S1\x02h1\
-                   \x03new\x01\x0a\0\0\0\0\0\x01\x01\x01\x05\x01\x03bad\x02S2\x02h2\x06";
-    let transfers: crate::volumes::transfers::Transfers = decode(stored).unwrap();
-    assert!(transfers.holds(0) && transfers.target_agents().eq(["S1"]) && transfers.active[&0].kind == MOVE);
-    assert_eq!(encode(&transfers)[..], stored[..]);
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 

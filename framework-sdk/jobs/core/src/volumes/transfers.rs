@@ -9,19 +9,23 @@
 //! The commit is the only step that changes the pin, so a crash leaves the instance with its source or with a verified
 //! copy. Each attempt has a new target, which a late upload of an earlier one cannot reach.
 
+mod destination;
+mod obsolete;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use tepui_jobs_status::Blocked;
 use tepui_proto::placement::parse_volume_id;
 
+use self::obsolete::ObsoleteVolumes;
 use super::format_creator;
 use super::messages::{InstanceVolumes, TransferKind, TransferStatus, VolumeLocation, VolumeUse};
-use super::obsolete::ObsoleteVolumes;
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
-use crate::job::Job;
-use crate::placement::Owner;
+use crate::placement::{Owner, adopt_pins};
 use crate::spec::MAX_SERVICE_COUNT;
+use crate::storage::job::StoredJob;
 use crate::storage::records::{RecordId, ReservationRecord, encode};
 
 const LEASE_MS: u64 = 60_000;
@@ -38,38 +42,38 @@ const MAX_REQUEST_BYTES: usize = 1_024;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Transfers {
     /// By index.
-    pub(crate) active: BTreeMap<u32, Transfer>,
-    pub(super) obsolete: VecDeque<ObsoleteVolumes>,
+    active: BTreeMap<u32, Transfer>,
+    obsolete: VecDeque<ObsoleteVolumes>,
     #[serde(skip)]
-    pub(super) offers_at_ms: u64,
+    offers_at_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Transfer {
+struct Transfer {
     id: String,
-    pub(crate) kind: TransferKind,
+    kind: TransferKind,
     source: Option<VolumeLocation>,
-    pub(crate) target: Option<Target>,
+    target: Option<Target>,
     /// The instance must stop, and stay stopped.
-    pub(crate) is_holding: bool,
+    is_holding: bool,
     /// When the target was last chosen or dropped.
-    pub(crate) since_ms: u64,
+    since_ms: u64,
     /// Absent until this driver has heard from the client.
     #[serde(skip)]
     renewed_at_ms: Option<u64>,
     /// Why the latest offers had no room for a target.
     #[serde(skip)]
-    pub(crate) obstacle: Option<String>,
+    obstacle: Option<String>,
     #[serde(skip)]
-    pub(crate) failed_agent: Option<String>,
+    failed_agent: Option<String>,
 }
 
 /// New volumes for an instance. They are recorded before they are created.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Target {
-    pub(crate) location: VolumeLocation,
-    pub(crate) record: ReservationRecord,
-    pub(crate) is_created: bool,
+struct Target {
+    location: VolumeLocation,
+    record: ReservationRecord,
+    is_created: bool,
 }
 
 impl Transfers {
@@ -89,32 +93,16 @@ impl Transfers {
     pub(crate) fn target_agents(&self) -> impl Iterator<Item = &str> {
         self.active.values().filter_map(|transfer| Some(transfer.target.as_ref()?.location.agent_id.as_str()))
     }
-}
 
-impl Transfer {
-    /// Returns whether it has its target, or needs none.
-    pub(crate) fn is_prepared(&self) -> bool {
-        matches!(self.kind, TransferKind::Export | TransferKind::Adopt(_))
-            || self.target.as_ref().is_some_and(|target| target.is_created)
-    }
-
-    /// Returns since when the client has been silent, although it could have reached the driver.
-    fn silent_since_ms(&self, context: &Context) -> u64 {
-        context.subscribed_at_ms.unwrap_or(context.now_ms).max(self.renewed_at_ms.unwrap_or(0))
-    }
-}
-
-impl Job {
-    pub(crate) fn list_volumes(&self) -> Vec<InstanceVolumes> {
-        let tasks = self.index_tasks();
-        let pinned = self.pins.iter().filter_map(|(index, pin)| {
+    pub(crate) fn list_volumes(&self, job: &StoredJob) -> Vec<InstanceVolumes> {
+        let tasks = job.index_tasks();
+        let pinned = job.pins.iter().filter_map(|(index, pin)| {
             let usage = if tasks.contains_key(index) { VolumeUse::Running } else { VolumeUse::Stopped };
             Some((VolumeLocation::of(pin)?, usage))
         });
-        let targets = self.transfers.active.values().filter_map(|transfer| transfer.target.as_ref());
+        let targets = self.active.values().filter_map(|transfer| transfer.target.as_ref());
         let incoming = targets.map(|target| (target.location.clone(), VolumeUse::Incoming));
-        let obsolete =
-            self.transfers.obsolete.iter().map(|volumes| (volumes.location.clone(), VolumeUse::Obsolete));
+        let obsolete = self.obsolete.iter().map(|volumes| (volumes.location.clone(), VolumeUse::Obsolete));
         pinned
             .chain(incoming)
             .chain(obsolete)
@@ -122,34 +110,36 @@ impl Job {
             .collect()
     }
 
-    pub(crate) fn begin_transfer(
+    pub(crate) fn begin(
         &mut self,
+        job: &mut StoredJob,
+        blocked: &[Blocked],
         context: &mut Context,
         index: u32,
         id: &str,
         kind: TransferKind,
     ) -> Result<TransferStatus, Rejection> {
-        let is_busy = match self.transfers.active.get(&index) {
-            Some(own) if own.id == id => return self.renew_transfer(context, index, id),
+        let is_busy = match self.active.get(&index) {
+            Some(own) if own.id == id => return self.renew(job, blocked, context, index, id),
             Some(other) => context.now_ms < other.silent_since_ms(context) + TAKEOVER_MS,
-            None => self.transfers.active.len() >= MAX_TRANSFERS,
+            None => self.active.len() >= MAX_TRANSFERS,
         };
         if encode(&(id, &kind)).len() > MAX_REQUEST_BYTES {
             return Err(Rejection::Invalid("the IDs of the transfer are too long".to_owned()));
         }
-        if let Some(problem) = self.find_transfer_conflict(context, index, &kind) {
-            return Err(Rejection::Conflict(format!("instance {index} of job '{}' {problem}", self.name)));
+        if let Some(problem) = self.find_conflict(job, context, index, &kind) {
+            return Err(Rejection::Conflict(format!("instance {index} of job '{}' {problem}", job.name)));
         }
         if is_busy {
             let waiting_reason = Some("another command is copying volumes of the job".to_owned());
             return Ok(TransferStatus { waiting_reason, ..TransferStatus::default() });
         }
 
-        self.end_transfer(context, index);
+        self.end(job, context, index);
         let mut transfer = Transfer {
             id: id.to_owned(),
             kind,
-            source: self.pins.get(&index).and_then(VolumeLocation::of),
+            source: job.pins.get(&index).and_then(VolumeLocation::of),
             target: None,
             is_holding: false,
             since_ms: context.now_ms,
@@ -158,19 +148,20 @@ impl Job {
             failed_agent: None,
         };
         transfer.is_holding = transfer.is_prepared();
-        self.transfers.active.insert(index, transfer);
-        self.transfers.offers_at_ms = 0;
-        self.renew_transfer(context, index, id)
+        self.active.insert(index, transfer);
+        self.offers_at_ms = 0;
+        self.renew(job, blocked, context, index, id)
     }
 
-    fn find_transfer_conflict(
+    fn find_conflict(
         &self,
+        job: &StoredJob,
         context: &Context,
         index: u32,
         kind: &TransferKind,
     ) -> Option<&'static str> {
-        let spec = self.spec();
-        let pin = self.pins.get(&index);
+        let spec = job.spec();
+        let pin = job.pins.get(&index);
         let is_home = |agent: &str| pin.is_some_and(|pin| pin.agent == agent);
         let reads_source = matches!(kind, TransferKind::Export | TransferKind::Move { .. });
         let leaves_agent = match kind {
@@ -197,11 +188,11 @@ impl Job {
                 "cannot adopt volumes that another principal has created; run `tepui volume pack` on their host, \
                  and `tepui volume import`"
             }
-            TransferKind::Adopt(location) if parse_volume_id(&location.id) != Some((&*self.name, index)) => {
+            TransferKind::Adopt(location) if parse_volume_id(&location.id) != Some((&*job.name, index)) => {
                 "can adopt only volumes that were created for it"
             }
             TransferKind::Adopt(location)
-                if self.list_volumes().iter().any(|own| own.location.id == location.id) =>
+                if self.list_volumes(job).iter().any(|own| own.location.id == location.id) =>
             {
                 "has these volumes already"
             }
@@ -209,74 +200,49 @@ impl Job {
         })
     }
 
-    pub(crate) fn renew_transfer(
+    /// Extends the lease. `blocked` only words the reason why the client waits.
+    pub(crate) fn renew(
         &mut self,
+        job: &StoredJob,
+        blocked: &[Blocked],
         context: &Context,
         index: u32,
         id: &str,
     ) -> Result<TransferStatus, Rejection> {
-        let Some(transfer) = self.transfers.active.get_mut(&index).filter(|transfer| transfer.id == id)
-        else {
-            return Err(self.describe_interruption(index));
+        let Some(transfer) = self.active.get_mut(&index).filter(|transfer| transfer.id == id) else {
+            return Err(describe_interruption(job, index));
         };
         transfer.renewed_at_ms = Some(context.now_ms);
 
-        let transfer = &self.transfers.active[&index];
         Ok(TransferStatus {
-            waiting_reason: self.explain_transfer(index, transfer),
-            source: self.pins.get(&index).and_then(VolumeLocation::of),
+            waiting_reason: explain_transfer(job, blocked, index, transfer),
+            source: job.pins.get(&index).and_then(VolumeLocation::of),
             target: transfer.target.as_ref().map(|target| target.location.clone()),
-            count: self.spec().task.persistent_volumes.len(),
-            sizes_mb: self.spec().task.persistent_volumes.iter().map(|volume| volume.size_mb).collect(),
-            is_beyond_count: !self.spec().per_agent && index >= self.record.count,
-            launch: self.placement.owners.get(&index).map_or(0, |owner| owner.record.launch),
+            count: job.spec().task.persistent_volumes.len(),
+            sizes_mb: job.spec().task.persistent_volumes.iter().map(|volume| volume.size_mb).collect(),
+            is_beyond_count: !job.spec().per_agent && index >= job.record.count,
+            launch: job.owners.get(&index).map_or(0, |owner| owner.record.launch),
         })
     }
 
-    fn describe_interruption(&self, index: u32) -> Rejection {
-        Rejection::Conflict(format!(
-            "instance {index} of job '{}' was released before the copy ended, so that is void; repeat the command",
-            self.name
-        ))
-    }
-
-    fn explain_transfer(&self, index: u32, transfer: &Transfer) -> Option<String> {
-        if !transfer.is_prepared() {
-            return Some(match (&transfer.target, &transfer.obstacle) {
-                (Some(target), _) => format!("the new volumes on {} are being created", target.location.host),
-                (None, Some(obstacle)) => format!("no agent has room within the role's quota: {obstacle}"),
-                (None, None) => "no suitable agent has made an offer yet".to_owned(),
-            });
-        }
-
-        let task = self.tasks.values().find(|task| task.record.index == index)?;
-        let agent = &task.record.agent;
-        let hold = self.service.blocked.iter().find(|blocked| blocked.agent_id.as_ref() == Some(agent));
-        Some(match hold {
-            _ if task.is_unheard() || !task.confirmed => format!(
-                "instance {index} may still run on {}; if that host is lost, run `tepui agents gone {agent}`",
-                task.record.host
-            ),
-            Some(hold) if task.record.stop.is_none() => hold.reason.clone(),
-            _ => format!("instance {index} is stopping"),
-        })
-    }
-
-    pub(crate) fn retry_transfer(
+    pub(crate) fn retry(
         &mut self,
+        job: &mut StoredJob,
+        blocked: &[Blocked],
         context: &mut Context,
         index: u32,
         id: &str,
         target: &str,
     ) -> Result<TransferStatus, Rejection> {
-        if self.renew_transfer(context, index, id)?.target.is_some_and(|current| current.id == target) {
-            self.drop_target(context, index);
+        if self.renew(job, blocked, context, index, id)?.target.is_some_and(|current| current.id == target) {
+            self.drop_target(job, context, index);
         }
-        self.renew_transfer(context, index, id)
+        self.renew(job, blocked, context, index, id)
     }
 
-    pub(crate) fn commit_transfer(
+    pub(crate) fn commit(
         &mut self,
+        job: &mut StoredJob,
         context: &mut Context,
         index: u32,
         id: &str,
@@ -286,15 +252,15 @@ impl Job {
         let current = TransferStatus {
             sizes_mb: seen.sizes_mb.clone(),
             is_beyond_count: seen.is_beyond_count,
-            ..self.renew_transfer(context, index, id)?
+            ..self.renew(job, &[], context, index, id)?
         };
         if seen.waiting_reason.is_some() || current != *seen {
-            return Err(self.describe_interruption(index));
+            return Err(describe_interruption(job, index));
         }
-        let Some(Transfer { kind, target, .. }) = self.transfers.active.remove(&index) else {
+        let Some(Transfer { kind, target, .. }) = self.active.remove(&index) else {
             return Ok(false);
         };
-        self.end_transfer(context, index);
+        self.end(job, context, index);
 
         let keeps_old = matches!(kind, TransferKind::Adopt(_) | TransferKind::Import { keeps_old: true, .. });
         let (location, record) = match (kind, target) {
@@ -304,79 +270,148 @@ impl Job {
         };
 
         context.abandoned.remove(&location.id);
-        self.set_pin(index, Some(location.to_pin()));
-        self.placement.owners.extend(record.map(|record| (index, Owner::new(record))));
-        self.unsaved.insert(RecordId::Reservation { index });
-        self.adopt_pins();
-        self.service.backoffs.remove(&index);
-        self.log(context.now_ms, &format!("instance {index} has its volumes on {} now", location.host));
+        job.set_pin(index, Some(location.to_pin()));
+        job.owners.extend(record.map(|record| (index, Owner::new(record))));
+        job.unsaved.insert(RecordId::Reservation { index });
+        adopt_pins(job);
+        job.log(context.now_ms, &format!("instance {index} has its volumes on {} now", location.host));
 
         match seen.source.clone() {
             Some(source) if keeps_old => context.abandoned.insert(&source.to_pin()),
-            Some(source) => self.add_obsolete(context, source),
+            Some(source) => self.add_obsolete(job, context, source),
             None => {}
         }
         Ok(true)
     }
 
-    pub(crate) fn cancel_transfer(&mut self, context: &mut Context, index: u32, id: &str) -> bool {
-        let is_active = self.renew_transfer(context, index, id).is_ok();
+    pub(crate) fn cancel(
+        &mut self,
+        job: &mut StoredJob,
+        context: &mut Context,
+        index: u32,
+        id: &str,
+    ) -> bool {
+        let is_active = self.renew(job, &[], context, index, id).is_ok();
         if is_active {
-            self.end_transfer(context, index);
+            self.end(job, context, index);
         }
         is_active
     }
 
-    fn end_transfer(&mut self, context: &mut Context, index: u32) {
-        self.drop_target(context, index);
-        self.transfers.active.remove(&index);
-        self.unsaved.insert(RecordId::Transfers);
-        self.demand.renewed = true;
+    fn end(&mut self, job: &mut StoredJob, context: &mut Context, index: u32) {
+        self.drop_target(job, context, index);
+        self.active.remove(&index);
+        job.unsaved.insert(RecordId::Transfers);
+        job.renews_offers = true;
     }
 
-    fn drop_target(&mut self, context: &mut Context, index: u32) {
-        let Some(transfer) = self.transfers.active.get_mut(&index) else { return };
+    fn drop_target(&mut self, job: &mut StoredJob, context: &mut Context, index: u32) {
+        let Some(transfer) = self.active.get_mut(&index) else { return };
         let Some(Target { location, .. }) = transfer.target.take() else { return };
         transfer.since_ms = context.now_ms;
         transfer.failed_agent = Some(location.agent_id.clone());
-        self.unsaved.insert(RecordId::Transfers);
+        job.unsaved.insert(RecordId::Transfers);
 
         // A commit that took several writes may have been cut short after the pin.
-        if self.pins.get(&index).and_then(VolumeLocation::of).as_ref() == Some(&location) {
+        if job.pins.get(&index).and_then(VolumeLocation::of).as_ref() == Some(&location) {
             return;
         }
         match transfer.renewed_at_ms {
-            Some(_) => self.add_obsolete(context, location),
+            Some(_) => self.add_obsolete(job, context, location),
             // The record may be from a backup, after which the target became the only copy.
             None => context.abandoned.insert(&location.to_pin()),
         }
     }
 
-    /// Ends the transfers whose client or source is gone, and requests the offers that the others need.
-    pub(crate) fn check_transfers(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
-        for index in Vec::from_iter(self.transfers.active.keys().copied()) {
-            let Some(transfer) = self.transfers.active.get_mut(&index) else { continue };
-            let has_source = self.pins.get(&index).and_then(VolumeLocation::of) == transfer.source;
+    /// Ends the transfers whose client or source is gone. Returns whether the others need fresh offers.
+    pub(crate) fn advance(
+        &mut self,
+        job: &mut StoredJob,
+        context: &mut Context,
+        deadlines: &mut Deadlines,
+    ) -> bool {
+        for index in Vec::from_iter(self.active.keys().copied()) {
+            let Some(transfer) = self.active.get_mut(&index) else { continue };
+            let has_source = job.pins.get(&index).and_then(VolumeLocation::of) == transfer.source;
 
-            if self.record.purge
+            if job.record.purge
                 || !has_source
                 || deadlines.has_elapsed(transfer.silent_since_ms(context), LEASE_MS)
             {
-                self.end_transfer(context, index);
-                self.log(context.now_ms, &format!("a copy of the volumes of instance {index} was given up"));
+                self.end(job, context, index);
+                job.log(context.now_ms, &format!("a copy of the volumes of instance {index} was given up"));
             } else if !transfer.is_prepared() && deadlines.has_elapsed(transfer.since_ms, TARGET_TIMEOUT_MS) {
                 if std::mem::take(&mut transfer.is_holding) {
-                    self.unsaved.insert(RecordId::Transfers);
+                    job.unsaved.insert(RecordId::Transfers);
                 }
-                self.drop_target(context, index);
+                self.drop_target(job, context, index);
             }
         }
 
-        self.expire_obsolete(context);
-        if self.transfers.wants_offers() && deadlines.is_due(self.transfers.offers_at_ms) {
-            self.placement.needs_offers = true;
-            self.transfers.offers_at_ms = context.now_ms + OFFER_INTERVAL_MS;
-            deadlines.add(self.transfers.offers_at_ms);
+        self.expire_obsolete(job, context);
+        let needs_offers = self.wants_offers() && deadlines.is_due(self.offers_at_ms);
+        if needs_offers {
+            self.offers_at_ms = context.now_ms + OFFER_INTERVAL_MS;
+            deadlines.add(self.offers_at_ms);
         }
+        needs_offers
+    }
+}
+
+impl Transfer {
+    /// Returns whether it has its target, or needs none.
+    fn is_prepared(&self) -> bool {
+        matches!(self.kind, TransferKind::Export | TransferKind::Adopt(_))
+            || self.target.as_ref().is_some_and(|target| target.is_created)
+    }
+
+    /// Returns since when the client has been silent, although it could have reached the driver.
+    fn silent_since_ms(&self, context: &Context) -> u64 {
+        context.subscribed_at_ms.unwrap_or(context.now_ms).max(self.renewed_at_ms.unwrap_or(0))
+    }
+}
+
+fn describe_interruption(job: &StoredJob, index: u32) -> Rejection {
+    Rejection::Conflict(format!(
+        "instance {index} of job '{}' was released before the copy ended, so that is void; repeat the command",
+        job.name
+    ))
+}
+
+fn explain_transfer(job: &StoredJob, blocked: &[Blocked], index: u32, transfer: &Transfer) -> Option<String> {
+    if !transfer.is_prepared() {
+        return Some(match (&transfer.target, &transfer.obstacle) {
+            (Some(target), _) => format!("the new volumes on {} are being created", target.location.host),
+            (None, Some(obstacle)) => format!("no agent has room within the role's quota: {obstacle}"),
+            (None, None) => "no suitable agent has made an offer yet".to_owned(),
+        });
+    }
+
+    let task = job.tasks.values().find(|task| task.record.index == index)?;
+    let agent = &task.record.agent;
+    let hold = blocked.iter().find(|blocked| blocked.agent_id.as_ref() == Some(agent));
+    Some(match hold {
+        _ if task.is_unheard() || !task.confirmed => format!(
+            "instance {index} may still run on {}; if that host is lost, run `tepui agents gone {agent}`",
+            task.record.host
+        ),
+        Some(hold) if task.record.stop.is_none() => hold.reason.clone(),
+        _ => format!("instance {index} is stopping"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::records::decode;
+
+    #[test]
+    fn a_record_of_transfers_in_format_1_is_read() {
+        let stored = b"\x01\x01\0\x01t\x01\0\x01\x03old\x02S0\x02h0\x01\x03new\x02S1\x02h1\
+                       \x03new\x01\x0a\0\0\0\0\0\x01\x01\x01\x05\x01\x03bad\x02S2\x02h2\x06";
+        let transfers: Transfers = decode(stored).unwrap();
+        assert!(transfers.holds(0) && transfers.target_agents().eq(["S1"]));
+        assert_eq!(transfers.active[&0].kind, TransferKind::Move { to: None });
+        assert_eq!(encode(&transfers)[..], stored[..]);
     }
 }

@@ -8,11 +8,12 @@
 
 use tepui_jobs_status::WaitingCause;
 
-use crate::batch::MAX_RUNS;
+use super::{BatchRuns, MAX_RUNS};
 use crate::context::{Context, Deadlines};
-use crate::job::{Job, WaitingReason};
+use crate::job::WaitingReason;
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::storage::gaps::ScheduleGaps;
+use crate::storage::job::StoredJob;
 use crate::storage::records::RecordId;
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::RETRY_INTERVAL_MS;
@@ -24,40 +25,62 @@ const MAX_ACTIVE_RUNS: usize = MAX_RUNS / 2;
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 const RESTORE_REASON: &str = "the masters were restored from a backup, and this work may be done already";
 
-impl Job {
+#[derive(Default)]
+pub(crate) struct Trigger {
+    gaps: ScheduleGaps,
+    next_run_at_ms: Option<u64>,
+}
+
+impl Trigger {
+    pub(crate) fn recover(gaps: ScheduleGaps) -> Self {
+        Self { gaps, next_run_at_ms: None }
+    }
+
+    pub(crate) fn gaps(&self) -> &ScheduleGaps {
+        &self.gaps
+    }
+
+    pub(crate) fn next_run_at_ms(&self) -> Option<u64> {
+        self.next_run_at_ms
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.next_run_at_ms = None;
+    }
+
     /// Starts a new or changed schedule at the current time. That of a stopped job also leaves a cursor behind that a
     /// wrong clock has moved ahead.
-    pub(crate) fn start_schedule(&mut self, now_ms: u64, was_stopped: bool) {
-        if was_stopped && let Some(cursor) = self.format_cursor_if_ahead(now_ms) {
-            let record = self.edit();
+    pub(crate) fn start(&mut self, job: &mut StoredJob, now_ms: u64, was_stopped: bool) {
+        if was_stopped && let Some(cursor) = self.format_cursor_if_ahead(job, now_ms) {
+            let record = job.edit();
             record.scheduled_until_ms = now_ms;
             record.missed_until_ms = record.missed_until_ms.min(now_ms);
             record.queued = false;
-            self.edit_gaps(|gaps| *gaps = ScheduleGaps::default());
-            self.log(
+            self.edit_gaps(job, |gaps| *gaps = ScheduleGaps::default());
+            job.log(
                 now_ms,
                 &format!("the schedule was reset to the clock, so times until {cursor} may run again"),
             );
         }
 
-        self.explain_days(now_ms);
-        self.skip_until(now_ms);
+        explain_days(job, now_ms);
+        self.skip_until(job, now_ms);
     }
 
     /// Returns to the times that have had no run, if the cursor is ahead of the clock.
-    pub(crate) fn rewind_schedule(&mut self, now_ms: u64) {
-        if self.record.missed_until_ms > now_ms {
-            self.edit().missed_until_ms = now_ms;
+    pub(crate) fn rewind(&mut self, job: &mut StoredJob, now_ms: u64) {
+        if job.record.missed_until_ms > now_ms {
+            job.edit().missed_until_ms = now_ms;
         }
 
-        let before_ms = self.cursor_ms();
+        let before_ms = self.cursor_ms(job);
         if before_ms > now_ms + MAX_CLOCK_SKEW_MS {
-            self.edit_gaps(|gaps| gaps.seek(now_ms));
-            self.schedule_after(0);
+            self.edit_gaps(job, |gaps| gaps.seek(now_ms));
+            self.schedule_after(job, 0);
         }
-        if self.cursor_ms() < before_ms {
-            self.edit().queued = false;
-            self.log(
+        if self.cursor_ms(job) < before_ms {
+            job.edit().queued = false;
+            job.log(
                 now_ms,
                 "the clock went back; the schedule continues from now, and skipped times before now get no run",
             );
@@ -65,50 +88,50 @@ impl Job {
     }
 
     /// Continues a stored schedule, which an earlier release may have read differently.
-    pub(crate) fn resume_schedule(&mut self, now_ms: u64) {
+    pub(crate) fn resume(&mut self, job: &mut StoredJob, now_ms: u64) {
         // The clock has returned from the past, where no runs were owed.
-        if now_ms >= self.record.scheduled_until_ms {
-            self.edit_gaps(|gaps| gaps.seek(now_ms));
+        if now_ms >= job.record.scheduled_until_ms {
+            self.edit_gaps(job, |gaps| gaps.seek(now_ms));
         }
 
-        self.explain_days(now_ms);
-        self.schedule_after(0);
+        explain_days(job, now_ms);
+        self.schedule_after(job, 0);
     }
 
     /// Skips what the former cluster may have run between the backup and the restore.
-    pub(crate) fn skip_restored_runs(&mut self, context: &Context) {
-        let Some(schedule) = self.spec().schedule.clone() else { return };
-        if self.cursor_ms() >= context.restored_at_ms {
+    pub(crate) fn skip_restored_runs(&mut self, job: &mut StoredJob, context: &Context) {
+        let Some(schedule) = job.spec().schedule.clone() else { return };
+        if self.cursor_ms(job) >= context.restored_at_ms {
             return;
         }
 
         if let Some(due_ms) = self.next_run_at_ms.filter(|due_ms| *due_ms <= context.restored_at_ms) {
             let runs = describe_runs(&schedule, due_ms, context.restored_at_ms);
-            self.log(context.now_ms, &format!("skipped the {runs}: {RESTORE_REASON}"));
+            job.log(context.now_ms, &format!("skipped the {runs}: {RESTORE_REASON}"));
         }
-        self.edit().queued = false;
-        self.schedule_after(context.restored_at_ms);
+        job.edit().queued = false;
+        self.schedule_after(job, context.restored_at_ms);
 
         // Any waiting or lost task of such a run may have finished since. Those that still run may continue.
-        for position in 0..self.record.runs.len() {
-            let run = &mut self.edit().runs[position];
+        for position in 0..job.record.runs.len() {
+            let run = &mut job.edit().runs[position];
             if run.is_active() && run.status.scheduled_at_ms.is_some() {
                 run.aborted = true;
                 let event = format!("run {} starts no more tasks: {RESTORE_REASON}", run.status.run);
-                self.log(context.now_ms, &event);
+                job.log(context.now_ms, &event);
             }
         }
     }
 
     /// Returns why the schedule passes over its next times, if its cursor is ahead of the clock.
-    pub(crate) fn explain_suspension(&self, now_ms: u64) -> Option<WaitingReason> {
-        if self.record.stopped {
+    pub(crate) fn explain_suspension(&self, job: &StoredJob, now_ms: u64) -> Option<WaitingReason> {
+        if job.record.stopped {
             return None;
         }
 
-        let cursor = self.format_cursor_if_ahead(now_ms)?;
-        let next_ms = self.spec().schedule.as_ref()?.next_after(now_ms)?;
-        if next_ms > self.cursor_ms() {
+        let cursor = self.format_cursor_if_ahead(job, now_ms)?;
+        let next_ms = job.spec().schedule.as_ref()?.next_after(now_ms)?;
+        if next_ms > self.cursor_ms(job) {
             return None;
         }
 
@@ -119,96 +142,101 @@ impl Job {
         Some(WaitingReason::new(WaitingCause::Clock, text))
     }
 
-    fn format_cursor_if_ahead(&self, now_ms: u64) -> Option<String> {
-        let cursor_ms = self.cursor_ms();
-        let schedule = self.spec().schedule.as_ref()?;
+    fn format_cursor_if_ahead(&self, job: &StoredJob, now_ms: u64) -> Option<String> {
+        let cursor_ms = self.cursor_ms(job);
+        let schedule = job.spec().schedule.as_ref()?;
         (cursor_ms > now_ms + MAX_CLOCK_SKEW_MS).then(|| schedule.format_time(cursor_ms))
     }
 
-    /// Adds the explanation of the schedule's days to the history, unless that still has it.
-    fn explain_days(&mut self, now_ms: u64) {
-        if let Some(explanation) = self.spec().schedule.as_ref().and_then(Schedule::explain_days)
-            && self.record.events.iter().all(|event| event.message != explanation)
-        {
-            self.log(now_ms, explanation);
-        }
+    fn cursor_ms(&self, job: &StoredJob) -> u64 {
+        self.gaps.cursor_ms().unwrap_or(job.record.scheduled_until_ms)
     }
 
-    fn cursor_ms(&self) -> u64 {
-        self.gaps.cursor_ms().unwrap_or(self.record.scheduled_until_ms)
-    }
-
-    fn edit_gaps(&mut self, change: impl FnOnce(&mut ScheduleGaps)) {
+    fn edit_gaps(&mut self, job: &mut StoredJob, change: impl FnOnce(&mut ScheduleGaps)) {
         let before = self.gaps.clone();
         change(&mut self.gaps);
         if self.gaps != before {
-            self.unsaved.insert(RecordId::Gaps);
+            job.unsaved.insert(RecordId::Gaps);
         }
     }
 
     /// Moves the cursor over times that get no run, and remembers a long jump as a gap.
-    fn skip_until(&mut self, time_ms: u64) {
-        let after_ms = self.cursor_ms();
+    fn skip_until(&mut self, job: &mut StoredJob, time_ms: u64) {
+        let after_ms = self.cursor_ms(job);
         let until_ms = time_ms.min(self.gaps.end_ms().unwrap_or(u64::MAX));
-        self.schedule_after(time_ms);
+        self.schedule_after(job, time_ms);
 
-        if self.spec().schedule.is_some() && until_ms > after_ms + MAX_CLOCK_SKEW_MS {
-            self.edit_gaps(|gaps| gaps.insert(after_ms, until_ms));
+        if job.spec().schedule.is_some() && until_ms > after_ms + MAX_CLOCK_SKEW_MS {
+            self.edit_gaps(job, |gaps| gaps.insert(after_ms, until_ms));
         }
     }
 
     /// Moves the cursor forward and computes the next scheduled time.
-    fn schedule_after(&mut self, time_ms: u64) {
-        if time_ms > self.record.scheduled_until_ms {
-            self.edit().scheduled_until_ms = time_ms;
+    fn schedule_after(&mut self, job: &mut StoredJob, time_ms: u64) {
+        if time_ms > job.record.scheduled_until_ms {
+            job.edit().scheduled_until_ms = time_ms;
         }
-        self.edit_gaps(|gaps| gaps.advance(time_ms));
+        self.edit_gaps(job, |gaps| gaps.advance(time_ms));
 
         loop {
-            let schedule = if self.record.stopped { None } else { self.spec().schedule.as_ref() };
-            let cursor_ms = self.cursor_ms();
+            let schedule = if job.record.stopped { None } else { job.spec().schedule.as_ref() };
+            let cursor_ms = self.cursor_ms(job);
             self.next_run_at_ms =
                 schedule.and_then(|schedule| schedule.next_after(cursor_ms)).filter(|at| *at > cursor_ms);
 
             match self.next_run_at_ms.zip(self.gaps.end_ms()) {
-                Some((next_ms, end_ms)) if next_ms > end_ms => self.edit_gaps(|gaps| gaps.seek(end_ms)),
+                Some((next_ms, end_ms)) if next_ms > end_ms => self.edit_gaps(job, |gaps| gaps.seek(end_ms)),
                 _ => return,
             }
         }
     }
 
-    pub(crate) fn trigger_runs(&mut self, context: &mut Context, deadlines: &mut Deadlines) {
-        if context.subscribed_at_ms.is_none() {
-            return;
-        }
+    /// Starts or skips the runs that are due. Returns why it cannot, if the store is full.
+    pub(crate) fn fire(
+        &mut self,
+        job: &mut StoredJob,
+        runs: &mut BatchRuns,
+        context: &mut Context,
+        deadlines: &mut Deadlines,
+    ) -> Option<WaitingReason> {
+        // Nothing starts without a subscription.
+        context.subscribed_at_ms?;
 
         let mut queued = false;
         while !queued
             && let Some(due_ms) = self.next_run_at_ms.filter(|at_ms| deadlines.is_due(*at_ms))
-            && let Some(schedule) = self.spec().schedule.clone()
+            && let Some(schedule) = job.spec().schedule.clone()
         {
             if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT {
-                self.blocked_reason = Some(WaitingReason::other(crate::placement::STORE_FULL));
-                return deadlines.add(context.now_ms + RETRY_INTERVAL_MS);
+                deadlines.add(context.now_ms + RETRY_INTERVAL_MS);
+                return Some(WaitingReason::other(crate::placement::STORE_FULL));
             }
-            queued = !self.trigger_run(context, &schedule, due_ms);
+            queued = !self.trigger_run(job, runs, context, &schedule, due_ms);
         }
 
-        if queued != self.record.queued {
-            self.edit().queued = queued;
+        if queued != job.record.queued {
+            job.edit().queued = queued;
         }
+        None
     }
 
     /// Starts or skips the run that is due. Returns false if it must wait for another.
-    fn trigger_run(&mut self, context: &mut Context, schedule: &Schedule, due_ms: u64) -> bool {
+    fn trigger_run(
+        &mut self,
+        job: &mut StoredJob,
+        runs: &mut BatchRuns,
+        context: &mut Context,
+        schedule: &Schedule,
+        due_ms: u64,
+    ) -> bool {
         let now_ms = context.now_ms;
         let latest_ms = schedule.latest_until(now_ms).unwrap_or(due_ms).max(due_ms);
         // A run that is late because it queued behind another was not missed.
-        let is_missed = !self.record.queued && (now_ms - due_ms > MISSED_AFTER_MS || latest_ms > due_ms);
+        let is_missed = !job.record.queued && (now_ms - due_ms > MISSED_AFTER_MS || latest_ms > due_ms);
         if is_missed {
-            self.edit().missed_until_ms = now_ms;
+            job.edit().missed_until_ms = now_ms;
         }
-        let catches_up = schedule.missed == MissedPolicy::All && due_ms <= self.record.missed_until_ms;
+        let catches_up = schedule.missed == MissedPolicy::All && due_ms <= job.record.missed_until_ms;
 
         // Find a reason to skip all scheduled times up to `until_ms`. Without one, the run starts.
         let (until_ms, reason) = match (schedule.starting_deadline_ms, schedule.missed) {
@@ -219,18 +247,18 @@ impl Job {
                 (latest_ms - 1, "a later run is due")
             }
             (_, MissedPolicy::Skip) if is_missed => (due_ms, "missed during an outage"),
-            _ if schedule.overlap == OverlapPolicy::Skip && !catches_up && self.active_runs().count() > 0 => {
+            _ if schedule.overlap == OverlapPolicy::Skip && !catches_up && job.active_runs().count() > 0 => {
                 (latest_ms, "an earlier run is in progress")
             }
-            _ => return self.start_due_run(context, schedule.overlap, due_ms, catches_up),
+            _ => return self.start_due_run(job, runs, context, schedule.overlap, due_ms, catches_up),
         };
 
         let runs = describe_runs(schedule, due_ms, until_ms);
-        self.log(now_ms, &format!("skipped the {runs}: {reason}"));
+        job.log(now_ms, &format!("skipped the {runs}: {reason}"));
         if is_missed || latest_ms > due_ms {
-            self.skip_until(until_ms);
+            self.skip_until(job, until_ms);
         } else {
-            self.schedule_after(until_ms);
+            self.schedule_after(job, until_ms);
         }
         true
     }
@@ -238,33 +266,44 @@ impl Job {
     /// Starts a scheduled run. Returns false if it must wait for another. One that catches up replaces no other.
     fn start_due_run(
         &mut self,
+        job: &mut StoredJob,
+        runs: &mut BatchRuns,
         context: &mut Context,
         overlap: OverlapPolicy,
         due_ms: u64,
         catches_up: bool,
     ) -> bool {
         if overlap == OverlapPolicy::Replace && !catches_up {
-            self.cancel_runs(context);
-            self.finish_runs(context.now_ms);
+            job.cancel_runs(context);
+            runs.finish(job, context.now_ms);
         }
 
         let limit = if overlap == OverlapPolicy::Allow { MAX_ACTIVE_RUNS } else { 1 };
-        if self.active_runs().count() >= limit {
+        if job.active_runs().count() >= limit {
             return false;
         }
 
         // This happens only after a reset.
-        let earlier = self.record.runs.iter().find(|run| run.status.scheduled_at_ms == Some(due_ms));
+        let earlier = job.record.runs.iter().find(|run| run.status.scheduled_at_ms == Some(due_ms));
         if let Some(earlier) = earlier.map(|run| run.status.run) {
-            self.log(
+            job.log(
                 context.now_ms,
                 &format!("starting a second run for the scheduled time of run {earlier}"),
             );
         }
 
-        self.start_run(context.now_ms, Some(due_ms));
-        self.schedule_after(due_ms);
+        runs.start(job, context.now_ms, Some(due_ms));
+        self.schedule_after(job, due_ms);
         true
+    }
+}
+
+/// Adds the explanation of the schedule's days to the history, unless that still has it.
+fn explain_days(job: &mut StoredJob, now_ms: u64) {
+    if let Some(explanation) = job.spec().schedule.as_ref().and_then(Schedule::explain_days)
+        && job.record.events.iter().all(|event| event.message != explanation)
+    {
+        job.log(now_ms, explanation);
     }
 }
 

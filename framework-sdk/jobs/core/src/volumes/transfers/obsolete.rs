@@ -6,12 +6,13 @@
 use serde::{Deserialize, Serialize};
 use tepui_proto::placement::find_owner;
 
-use super::destroy_volumes;
-use super::messages::VolumeLocation;
+use super::Transfers;
 use crate::context::Context;
-use crate::job::Job;
 use crate::offers::OfferPool;
+use crate::storage::job::StoredJob;
 use crate::storage::records::RecordId;
+use crate::volumes::destroy_volumes;
+use crate::volumes::messages::VolumeLocation;
 
 const MAX_OBSOLETE: usize = 24;
 const RETRY_DELAY_MS: u64 = 5_000;
@@ -30,43 +31,41 @@ pub(super) struct ObsoleteVolumes {
     missing_since_ms: Option<u64>,
 }
 
-impl Job {
-    pub(super) fn add_obsolete(&mut self, context: &Context, location: VolumeLocation) {
+impl Transfers {
+    pub(super) fn add_obsolete(&mut self, job: &mut StoredJob, context: &Context, location: VolumeLocation) {
         let volumes = ObsoleteVolumes {
             location,
             since_ms: context.now_ms,
             destroyed_at_ms: None,
             missing_since_ms: None,
         };
-        self.transfers.obsolete.push_back(volumes);
-        self.transfers.offers_at_ms = 0;
-        self.unsaved.insert(RecordId::Transfers);
+        self.obsolete.push_back(volumes);
+        self.offers_at_ms = 0;
+        job.unsaved.insert(RecordId::Transfers);
     }
 
-    pub(crate) fn forget_obsolete(&mut self, id: &str) -> bool {
-        let position = self.transfers.obsolete.iter().position(|volumes| volumes.location.id == id);
+    pub(crate) fn forget_obsolete(&mut self, job: &mut StoredJob, id: &str) -> bool {
+        let position = self.obsolete.iter().position(|volumes| volumes.location.id == id);
         let Some(position) = position else { return false };
-        self.transfers.obsolete.remove(position);
-        self.unsaved.insert(RecordId::Transfers);
+        self.obsolete.remove(position);
+        job.unsaved.insert(RecordId::Transfers);
         true
     }
 
-    pub(super) fn expire_obsolete(&mut self, context: &mut Context) {
-        let obsolete = &mut self.transfers.obsolete;
+    pub(super) fn expire_obsolete(&mut self, job: &mut StoredJob, context: &mut Context) {
+        let obsolete = &mut self.obsolete;
         while let Some(oldest) = obsolete.front()
             && (obsolete.len() > MAX_OBSOLETE || oldest.since_ms + ABANDON_AFTER_MS <= context.now_ms)
         {
             context.abandoned.insert(&oldest.location.to_pin());
             obsolete.pop_front();
-            self.unsaved.insert(RecordId::Transfers);
+            job.unsaved.insert(RecordId::Transfers);
         }
     }
 
-    pub(crate) fn destroy_obsolete(&mut self, now_ms: u64, pool: &mut OfferPool) {
+    pub(crate) fn destroy_obsolete(&mut self, job: &mut StoredJob, now_ms: u64, pool: &mut OfferPool) {
         let mut gone = Vec::new();
-        for ObsoleteVolumes { location, destroyed_at_ms, missing_since_ms, .. } in
-            &mut self.transfers.obsolete
-        {
+        for ObsoleteVolumes { location, destroyed_at_ms, missing_since_ms, .. } in &mut self.obsolete {
             let Some(offer) = pool.agents.get_mut(&location.agent_id) else { continue };
             let is_offered =
                 offer.free.iter().any(|(identity, _)| find_owner(identity) == Some(location.id.as_str()));
@@ -83,7 +82,7 @@ impl Job {
         }
 
         for id in gone {
-            self.forget_obsolete(&id);
+            self.forget_obsolete(job, &id);
         }
     }
 }
