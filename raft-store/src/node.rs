@@ -385,7 +385,7 @@ async fn start_with_log(
     let query_client = QueryClient::new(cluster.clone(), view.clone(), env.tls());
     let gate = LeadershipGate::new(config.contact_timeout());
     let transport = env.transport(&config)?;
-    let history = HistoryGuard::new(&config, log.clone(), view.clone(), fatal.clone());
+    let history = HistoryGuard::new(&config, log.clone(), view.clone(), fatal.clone())?;
     let network = Network::new(
         &config,
         cluster.clone(),

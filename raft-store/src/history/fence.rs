@@ -25,9 +25,18 @@ pub enum FenceReason {
 }
 
 impl FenceReason {
-    /// Returns the fence of a data directory, if it has one.
+    /// Returns the fence of a data directory, if it is known to have one. In doubt, the store does not open.
     pub fn read(dir: &Path) -> Option<Self> {
-        [Self::Diverged, Self::RolledBack].into_iter().find(|reason| dir.join(reason.file_name()).exists())
+        Self::try_read(dir).ok()?
+    }
+
+    fn try_read(dir: &Path) -> io::Result<Option<Self>> {
+        for reason in [Self::Diverged, Self::RolledBack] {
+            if dir.join(reason.file_name()).try_exists()? {
+                return Ok(Some(reason));
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) fn write(self, dir: &Path) -> io::Result<()> {
@@ -42,9 +51,10 @@ impl FenceReason {
     }
 }
 
-/// Fails if the directory is fenced.
+/// Fails if the directory is fenced, or if that cannot be determined.
 pub(crate) fn ensure_unfenced(dir: &Path) -> Result<(), OpenError> {
-    let Some(fence) = FenceReason::read(dir) else { return Ok(()) };
+    let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
+    let Some(fence) = FenceReason::try_read(dir).map_err(io_error)? else { return Ok(()) };
     let file = dir.to_owned();
     let reason = fence.to_string();
 
@@ -58,9 +68,34 @@ pub(super) fn write_conflict(dir: &Path, peer: NodeId) -> io::Result<()> {
     AtomicWrite::new(&dir.join(format!("{CONFLICT_PREFIX}{peer}"))).write(&[])
 }
 
-pub(super) fn read_conflicts(dir: &Path) -> BTreeSet<NodeId> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.file_name().to_str()?.strip_prefix(CONFLICT_PREFIX)?.parse().ok())
-        .collect()
+pub(super) fn read_conflicts(dir: &Path) -> Result<BTreeSet<NodeId>, OpenError> {
+    let io_error = |source| OpenError::Io { what: dir.display().to_string(), source };
+    let mut peers = BTreeSet::new();
+    for entry in std::fs::read_dir(dir).map_err(io_error)? {
+        let name = entry.map_err(io_error)?.file_name();
+        peers.extend(
+            name.to_str().and_then(|name| name.strip_prefix(CONFLICT_PREFIX)?.parse::<NodeId>().ok()),
+        );
+    }
+    Ok(peers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_fences_and_conflicts_are_not_taken_for_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        write_conflict(dir, 3).unwrap();
+        assert_eq!(read_conflicts(dir).unwrap(), BTreeSet::from([3]));
+        ensure_unfenced(dir).unwrap();
+
+        // Not even root can follow a link to itself.
+        let unreadable = dir.join(FenceReason::RolledBack.file_name());
+        std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
+        assert!(matches!(ensure_unfenced(dir), Err(OpenError::Io { .. })));
+        assert!(matches!(read_conflicts(&unreadable), Err(OpenError::Io { .. })));
+    }
 }

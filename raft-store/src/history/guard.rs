@@ -22,6 +22,7 @@ use super::fence::{self, FenceReason};
 use super::serials::SerialVector;
 use super::survey::{self, CommitPoint, SurveyResponse, are_forked};
 use crate::config::{Config, NodeId};
+use crate::error::OpenError;
 use crate::fatal::FatalReporter;
 use crate::log::LogStore;
 use crate::membership::view::MembershipView;
@@ -72,10 +73,10 @@ impl HistoryGuard {
         log: LogStore,
         view: MembershipView,
         fatal: FatalReporter,
-    ) -> Arc<Self> {
+    ) -> Result<Arc<Self>, OpenError> {
         let phase =
             if log.is_pristine() { StartupPhase::Surveyed(BTreeSet::new()) } else { StartupPhase::Starting };
-        Arc::new(Self {
+        Ok(Arc::new(Self {
             node_id: config.node_id,
             dir: config.dir.clone(),
             log,
@@ -83,10 +84,10 @@ impl HistoryGuard {
             fatal,
             survey_deadline: OnceLock::new(),
             phase: Mutex::new(phase),
-            diverged: Mutex::new(fence::read_conflicts(&config.dir)),
+            diverged: Mutex::new(fence::read_conflicts(&config.dir)?),
             fence: OnceLock::new(),
             fenced: Notify::new(),
-        })
+        }))
     }
 
     /// Returns the serials to send, including this replica's own.

@@ -29,11 +29,11 @@ pub(crate) struct PendingMoves {
 impl PendingMoves {
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
         let file = dir.join(MOVES_FILE);
-        if !file.exists() {
+        let io_error = |source| OpenError::Io { what: file.display().to_string(), source };
+        if !file.try_exists().map_err(io_error)? {
             return Ok(None);
         }
 
-        let io_error = |source| OpenError::Io { what: file.display().to_string(), source };
         let bytes = fs::read(&file).map_err(io_error)?;
         let moves = codec::unseal(CHECKSUM_SEED, &bytes).and_then(codec::from_bytes);
         let moves =
@@ -117,5 +117,20 @@ impl StateMachine for NullMachine {
 
     fn install(&mut self, _: &mut dyn Read, _: u64) -> anyhow::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_moves_are_not_taken_for_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        assert!(matches!(PendingMoves::read(temp.path()), Ok(None)));
+
+        let file = temp.path().join(MOVES_FILE);
+        std::os::unix::fs::symlink(&file, &file).unwrap();
+        assert!(matches!(PendingMoves::read(temp.path()), Err(OpenError::Io { .. })));
     }
 }

@@ -63,11 +63,14 @@ impl RaftStore {
         Box::pin(rejoin(dir.to_owned(), options))
     }
 
-    /// Returns whether `dir` has any file of a replica. What a failed rejoin leaves does not count.
+    /// Returns whether `dir` has any file of a replica, or is unreadable. What a failed rejoin leaves does not count.
     pub fn has_files(dir: &Path) -> bool {
-        fs::read_dir(dir).is_ok_and(|mut entries| {
-            entries.any(|entry| entry.ok().is_none_or(|entry| is_replica_file(&entry.file_name())))
-        })
+        match fs::read_dir(dir) {
+            Ok(mut entries) => {
+                entries.any(|entry| entry.ok().is_none_or(|entry| is_replica_file(&entry.file_name())))
+            }
+            Err(error) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+        }
     }
 
     /// Returns whether `dir` has the identity file that every replica writes when it starts or joins.
@@ -83,6 +86,7 @@ pub(crate) fn ensure_not_replaced(dir: &Path) -> Result<(), OpenError> {
             let reason = format!("its rejoin as replica {id} was interrupted");
             Err(OpenError::Damaged { file: dir.to_owned(), reason })
         }
+        Err(error @ OpenError::Io { .. }) => Err(error),
         _ => Ok(()),
     }
 }
@@ -150,6 +154,17 @@ fn move_files(dir: &Path, discarded: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreadable_directories_are_not_taken_for_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        let successor = temp.path().join(SUCCESSOR_DIR);
+        assert!(!RaftStore::has_files(&successor));
+
+        std::os::unix::fs::symlink(&successor, &successor).unwrap();
+        assert!(RaftStore::has_files(&successor));
+        assert!(matches!(ensure_not_replaced(temp.path()), Err(OpenError::Io { .. })));
+    }
 
     #[tokio::test]
     async fn an_interrupted_exchange_blocks_the_start_and_is_completed_without_the_cluster() {
