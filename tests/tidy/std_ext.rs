@@ -31,7 +31,7 @@ const MAY_RENAME: [&str; 18] = [
     "savepoint/take.rs",
     "raft-store/src/recovery.rs",
     // Files that exist already, or that a library writes.
-    "sink/files.rs",
+    "sink/files/mod.rs",
     "local/run_dir.rs",
     "security/audit.rs",
     "log/open.rs",

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, raise};
 use tepui_sdk::v1;
 
 use crate::runtime::environment;
-use crate::runtime::probe::{Point, Probe, Stopped};
+use crate::storage::probe::{Point, Probe, Stopped};
 
 const ENV_VAR: &str = "TEPUI_STREAM_FAIL_POINTS";
 const APPENDED: &str = "Appended";

@@ -10,7 +10,7 @@
 //! program/         user-defined functions in the user's executable
 //! clock.rs         a clock that does not step
 //! environment.rs   the environment of drivers and executors
-//! probe.rs         named points for crash tests; fail_point.rs injects faults there
+//! fail_point.rs    injects faults at the named points of crash tests
 //! ```
 
 pub(crate) mod batch;
@@ -19,7 +19,6 @@ pub mod driver;
 pub(crate) mod environment;
 pub mod executor;
 mod fail_point;
-pub(crate) mod probe;
 pub(crate) mod program;
 pub mod receiver;
 pub mod savepoint;

@@ -17,6 +17,7 @@
 //! wal/               the write-ahead logs of receivers
 //! job_key.rs         the secret that the job's processes share
 //! stall.rs           what the stream is waiting for
+//! probe.rs           named points between the durable steps of a batch, for crash tests
 //! problems.rs        what makes its result wrong or incomplete
 //! ```
 
@@ -33,6 +34,7 @@ pub(crate) mod liveness;
 mod location;
 pub(crate) mod names;
 pub(crate) mod position;
+pub(crate) mod probe;
 pub(crate) mod problems;
 mod read_ahead;
 pub mod register;

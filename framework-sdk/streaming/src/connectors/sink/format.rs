@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use crate::connectors::parquet::ColumnBuffers;
-use crate::connectors::sink::rolling::SpoolBuffer;
+use crate::connectors::sink::files::rolling::SpoolBuffer;
 use crate::language::job::{Correction, Rules, SinkFormat};
 use crate::language::time::write_rfc3339_ms;
 use crate::language::value::number::split_digits;

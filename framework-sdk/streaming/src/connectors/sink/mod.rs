@@ -6,16 +6,16 @@
 //!
 //! ```text
 //! format.rs    rows → bytes of a staged file
-//! files.rs     staging for all sinks; publishing without replacing a file
-//! rolling/     files partitioned by columns, and rolled by size or age
-//! superseded.rs  setting aside the files that a restored job does not know
 //! staged.rs    streaming, verified reads of staged files
-//! postgres/    publishing in one statement that also advances the commit marker
-//! kafka.rs     publishing in transactions that include the commit marker
-//! table.rs     publishing to the masters' registers, with the batch number
-//! stdout.rs    printing
-//! webhook.rs   publishing by HTTP requests, which may be repeated
+//! connector.rs the traits that a sink implements
 //! error.rs     transient and permanent publish errors, and retries
+//!
+//! files/       staging for all sinks; publishing without replacing a file
+//! postgres/    publishing in one statement that also advances the commit marker
+//! kafka/       publishing in transactions that include the commit marker
+//! register/    publishing to the masters' registers, with the batch number
+//! stdout/      printing
+//! webhook/     publishing by HTTP requests, which may be repeated
 //! ```
 
 mod error;
@@ -23,11 +23,9 @@ pub mod files;
 mod format;
 pub(crate) mod kafka;
 pub(crate) mod postgres;
-pub(crate) mod rolling;
+pub(crate) mod register;
 mod staged;
 pub(crate) mod stdout;
-pub(crate) mod superseded;
-pub(crate) mod table;
 pub(crate) mod webhook;
 
 pub use error::Refused;

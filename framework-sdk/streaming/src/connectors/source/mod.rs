@@ -9,7 +9,7 @@
 //! error.rs      errors
 //!
 //! files/        the files of a directory; format/: CSV, JSON Lines and plain lines
-//! generator.rs  numbered records, generated on read; nexmark.rs: NEXMark auction events
+//! generator/    numbered records and NEXMark auction events, generated on read
 //! kafka/        the partitions of a Kafka topic
 //! received/     the WALs of receivers
 //! ```
@@ -22,7 +22,6 @@ pub(crate) mod files;
 pub(crate) mod format;
 mod generator;
 pub(crate) mod kafka;
-mod nexmark;
 pub(crate) mod received;
 mod scan;
 

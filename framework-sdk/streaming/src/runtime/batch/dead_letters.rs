@@ -14,9 +14,9 @@ use serde::Serialize;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::task::{KeptRecords, SlotTask};
-use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::Job;
 use crate::storage::dead_letters::DeadLetterDirectory;
+use crate::storage::names::GENERATIONS_PER_RESTORE;
 use crate::storage::{Disk, FileFault, names, remove_if_present};
 
 /// Maximum number of bad records per slot. With more, the input is probably not what the job expects.

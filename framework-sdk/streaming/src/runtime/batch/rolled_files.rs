@@ -8,7 +8,7 @@ use super::dead_letters::{DeadLetters, SINK_SLOT};
 use super::samples::sample_bad;
 use super::task::SlotTask;
 use crate::connectors::sink::Refused;
-use crate::connectors::sink::rolling::{RollTime, Roller, has_due_files};
+use crate::connectors::sink::files::rolling::{RollTime, Roller, has_due_files};
 use crate::language::job::{Job, OnBadRecord};
 use crate::runtime::driver::EngineError;
 use crate::storage::Disk;

@@ -57,7 +57,7 @@ use crate::operators::StatefulOperators;
 use crate::runtime::batch::pacing::Pacer;
 use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
 use crate::runtime::environment::DriverOptions;
-use crate::runtime::probe::{Point, Probe};
+use crate::storage::probe::{Point, Probe};
 use crate::storage::register::{Register, RegisterExtension, RegisterStore};
 use crate::storage::stall::{StallReason, StallTracker};
 use crate::storage::state::{ShardedState, StateError};

@@ -6,9 +6,9 @@ use crate::connectors::sink::Refused;
 use crate::connectors::source::SourceError;
 use crate::language::job::Uncomputable;
 use crate::runtime::batch::{Inconsistent, SlotFailure};
-use crate::runtime::probe::Stopped;
 use crate::runtime::savepoint::SavepointError;
 use crate::storage::FileFault;
+use crate::storage::probe::Stopped;
 use crate::storage::register::{CodecError, StoreError};
 use crate::storage::state::StateError;
 

@@ -47,4 +47,4 @@ pub use error::EngineError;
 pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
 pub(crate) use resources::scalars;
 
-pub use crate::runtime::probe::{NoProbe, Point, Probe, Stopped};
+pub use crate::storage::probe::{NoProbe, Point, Probe, Stopped};

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use tepui_proto::fencing;
 use tepui_sdk::v1;
 
-use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::language::job::Job;
 use crate::runtime::driver::EngineError;
+use crate::storage::names::GENERATIONS_PER_RESTORE;
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::{EndpointFiles, REVISION, WalEndpoint};

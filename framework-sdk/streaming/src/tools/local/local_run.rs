@@ -15,7 +15,7 @@ use super::file_register::FileRegister;
 use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir, read_local_register};
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::sink::rolling::read_first_rows;
+use crate::connectors::sink::files::rolling::read_first_rows;
 use crate::language::job::{Job, SinkCapability};
 use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};

@@ -66,7 +66,7 @@ impl MemoryRegister {
     /// Returns the register of a cluster that is restored from a backup taken now.
     pub(crate) fn back_up(&self) -> Self {
         let mut inner = lock(&self.inner).clone();
-        inner.generation += crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
+        inner.generation += crate::storage::names::GENERATIONS_PER_RESTORE;
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 

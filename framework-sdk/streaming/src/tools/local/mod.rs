@@ -19,12 +19,12 @@ use std::path::PathBuf;
 
 use futures::future::BoxFuture;
 
-use crate::connectors::sink::rolling::list_rolled_files;
+use crate::connectors::sink::files::rolling::list_rolled_files;
 use crate::language::job::Job;
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Probe, SlotExecutor};
 use crate::runtime::environment::DriverOptions;
-use crate::runtime::probe::ProbeRef;
+use crate::storage::probe::ProbeRef;
 use crate::storage::register::Register;
 use crate::storage::{Disk, StorageLocation};
 

@@ -19,7 +19,7 @@ use tepui_std_ext::fs::{AtomicWrite, Durability};
 
 use super::error::LocalRunError;
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::sink::rolling::list_rolled_files;
+use crate::connectors::sink::files::rolling::list_rolled_files;
 use crate::language::job::{Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::storage::dead_letters::DeadLetterDirectory;

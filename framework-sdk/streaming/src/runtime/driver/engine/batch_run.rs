@@ -19,8 +19,8 @@ use crate::runtime::batch::{self, BatchOutcome, SlotResult, SlotTask, backpressu
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::deduplication::Deduplication;
 use crate::runtime::driver::merge::Merger;
-use crate::runtime::probe::{Point, Probe};
 use crate::storage::position::Range;
+use crate::storage::probe::{Point, Probe};
 use crate::storage::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
 use crate::storage::shared_dirs;
 use crate::storage::stall::StallReason;

@@ -20,9 +20,9 @@ use crate::language::job::signature::SOURCE_COLUMNS;
 use crate::language::job::{Conflict, FileFormat, Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::Publisher;
-use crate::runtime::probe::Probe;
 use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::names;
+use crate::storage::probe::Probe;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Resumption, StoredJob};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {

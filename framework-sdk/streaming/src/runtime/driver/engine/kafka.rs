@@ -6,8 +6,8 @@ use crate::connectors::source::SplitEnumerator;
 use crate::connectors::source::kafka::report_gap;
 use crate::runtime::batch::SlotResult;
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
 use crate::runtime::receiver::find_wal_warning;
+use crate::storage::probe::Probe;
 use crate::storage::register::{EndOffsets, Register, RegisterExtension, RegisterStore};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {

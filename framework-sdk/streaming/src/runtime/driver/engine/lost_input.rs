@@ -8,8 +8,8 @@ use tracing::warn;
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::source::{SplitEnumerator, files};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
 use crate::storage::position::FilePosition;
+use crate::storage::probe::Probe;
 use crate::storage::register::{Plan, Register, RegisterStore};
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {

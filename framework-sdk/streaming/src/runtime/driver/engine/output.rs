@@ -8,16 +8,16 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::text::format_count;
 
 use super::{Engine, SlotExecutor, blocking, millis};
-use crate::connectors::sink::rolling::{
+use crate::connectors::sink::files::rolling::{
     has_due_files, high_water, read_closed_files, repair_from_copies, update_copies,
 };
-use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::Job;
 use crate::runtime::batch::{RollRequest, collect_rejected_rows};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::publisher::{Publisher, describe_later_files, publish_files};
-use crate::runtime::probe::Probe;
+use crate::storage::names::GENERATIONS_PER_RESTORE;
+use crate::storage::probe::Probe;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Totals, WaitingOutput};
 use crate::storage::{Disk, shared_dirs};
 

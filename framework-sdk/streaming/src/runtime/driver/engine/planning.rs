@@ -14,8 +14,8 @@ use crate::connectors::source::{Scan, ScanLimits, SourceError, files};
 use crate::operators::watermark_ms;
 use crate::runtime::batch::{SlotFailure, SlotResult, plan_next};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
 use crate::storage::names;
+use crate::storage::probe::Probe;
 use crate::storage::register::{EndOffsets, Plan, PlanStamp, Register, RegisterExtension, RegisterStore};
 
 /// Maximum number of times that one batch follows renamed files.

@@ -4,12 +4,12 @@ use tracing::{info, warn};
 
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::Refused;
-use crate::connectors::sink::rolling::repair_from_copies;
-use crate::connectors::sink::superseded::report_moved_files;
-use crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE;
+use crate::connectors::sink::files::rolling::repair_from_copies;
+use crate::connectors::sink::files::superseded::report_moved_files;
 use crate::language::job::{Job, SinkCapability};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
+use crate::storage::names::GENERATIONS_PER_RESTORE;
+use crate::storage::probe::Probe;
 use crate::storage::problems::ProblemKind;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore};
 use crate::storage::{Disk, FileFault, read_verified};

@@ -10,9 +10,9 @@ use super::{Engine, SlotExecutor, blocking, millis};
 use crate::language::digest::hex_sha256;
 use crate::language::job::Job;
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
 use crate::runtime::receiver;
 use crate::runtime::savepoint::{Savepoint, SavepointError};
+use crate::storage::probe::Probe;
 use crate::storage::register::{
     self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, RegisterSummary, StoreError,
 };

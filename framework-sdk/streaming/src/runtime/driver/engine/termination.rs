@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::{Engine, SlotExecutor};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
+use crate::storage::probe::Probe;
 use crate::storage::register::RegisterStore;
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {

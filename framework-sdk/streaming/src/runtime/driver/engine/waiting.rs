@@ -10,7 +10,7 @@ use crate::connectors::source::Wakeup;
 use crate::language::job::{OnBadRecord, SinkCapability};
 use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORIZON};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
+use crate::storage::probe::Probe;
 use crate::storage::register::RegisterStore;
 use crate::storage::stall::StallReason;
 

@@ -22,8 +22,8 @@ use crate::operators::watermark_ms;
 use crate::runtime::batch::{self, SlotResult};
 use crate::runtime::clock::{SteadyClock, StepFilter};
 use crate::runtime::driver::EngineError;
-use crate::runtime::probe::Probe;
 use crate::storage::position::Position;
+use crate::storage::probe::Probe;
 use crate::storage::problems::ProblemKind;
 use crate::storage::register::{Plan, PlanStamp, RegisterExtension, RegisterStore};
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::*;
-use crate::runtime::probe::{Point, Stopped};
 use crate::storage::Disk;
+use crate::storage::probe::{Point, Stopped};
 use crate::storage::wal::block::encode;
 use crate::storage::wal::store::WalStore;
 

@@ -7,8 +7,8 @@ mod types;
 use std::fs;
 
 use crate::language::job::Job;
-use crate::runtime::probe::NoProbe;
 use crate::storage::Disk;
+use crate::storage::probe::NoProbe;
 use crate::tools::local::{MemoryRegister, published_files, run_generation};
 
 /// Returns a finite job over files. `rest` continues its `[source]` section.

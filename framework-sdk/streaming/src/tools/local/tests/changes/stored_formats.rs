@@ -11,7 +11,7 @@ use std::path::Path;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::connectors::sink::rolling::list_rolled_files;
+use crate::connectors::sink::files::rolling::list_rolled_files;
 use crate::runtime::driver::NoProbe;
 use crate::storage::backends::cluster::memory::MemoryStore;
 use crate::tools::local::run_generation;

@@ -8,7 +8,7 @@ use std::fs;
 use serde_json::Value;
 
 use super::*;
-use crate::connectors::sink::rolling::list_rolled_files;
+use crate::connectors::sink::files::rolling::list_rolled_files;
 use crate::storage::StorageLocation;
 use crate::storage::register::RegisterSummary;
 

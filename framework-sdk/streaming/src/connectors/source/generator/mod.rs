@@ -8,12 +8,13 @@
 //! The clock determines how many records are available, never their content. The events of `nexmark.rs` are numbered in
 //! the same way.
 
+mod nexmark;
+
 use std::fmt::Write as _;
 
 use tokio::time::Instant;
 
 use super::format::{Layout, RangeData};
-use super::nexmark;
 use super::scan::{Chunk, Scan, ScanLimits};
 use crate::language::job::Generator;
 use crate::language::time::format_rfc3339_ms;

@@ -284,7 +284,7 @@ async fn a_job_from_a_backup_of_the_masters_does_not_repeat_its_files() {
     fixture.run_to(&job, 1).await;
     fs::write(job.sink.path.join("part-0000000000.csv"), "").unwrap();
 
-    while fixture.register.next_generation() < crate::connectors::sink::webhook::GENERATIONS_PER_RESTORE {}
+    while fixture.register.next_generation() < crate::storage::names::GENERATIONS_PER_RESTORE {}
     let error = fixture.finish(&job).await.unwrap_err().to_string();
     assert!(error.contains("already has files from part-0000000000 on"), "{error}");
 }

@@ -14,6 +14,9 @@
 //!
 //! With `partition_by`, `roll_size` or `roll_age`, rows are staged as spools instead, and `rolling/` makes the files.
 
+pub(crate) mod rolling;
+pub(crate) mod superseded;
+
 use std::borrow::Cow;
 use std::fs;
 use std::io::{self, Write};
@@ -23,8 +26,8 @@ use std::sync::Mutex;
 use tepui_std_ext::sync::lock;
 
 use crate::connectors::sink::EncodedRows;
+use crate::connectors::sink::files::rolling::Partitioner;
 use crate::connectors::sink::format::RowEncoder;
-use crate::connectors::sink::rolling::Partitioner;
 use crate::language::digest::hex_sha256;
 use crate::language::job::{Job, SinkCompression, SinkFormat};
 use crate::language::value::{Column, Type, Value};

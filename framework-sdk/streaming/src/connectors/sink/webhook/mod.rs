@@ -24,8 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
-/// A restore of the masters advances the generations of all drivers by at least this much.
-pub(crate) const GENERATIONS_PER_RESTORE: u64 = 1_000_000;
 
 /// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
@@ -144,7 +142,7 @@ impl WebhookPublisher {
 /// the server would drop as duplicates. So the run gets a suffix, from the generation that staged the part.
 fn format_key(register: &Register, part: usize, staged: &str) -> String {
     let generation = names::parse_name(staged).map_or(0, |(_batch, generation)| generation);
-    let suffix = match generation / GENERATIONS_PER_RESTORE {
+    let suffix = match generation / names::GENERATIONS_PER_RESTORE {
         0 => String::new(),
         restores => format!("-r{restores}"),
     };
