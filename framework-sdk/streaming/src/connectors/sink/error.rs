@@ -8,6 +8,7 @@ use tracing::{info, warn};
 
 use crate::connectors::access::retries_denials;
 use crate::storage::FileFault;
+use crate::storage::probe::Stopped;
 use crate::storage::stall::{StallReason, StallTracker};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -21,6 +22,16 @@ pub struct Refused {
     /// The job file key to check.
     pub key: &'static str,
     pub message: String,
+}
+
+/// Why a publisher has given up. It stops the engine.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) enum SinkError {
+    Refused(#[from] Refused),
+    File(#[from] FileFault),
+    Thread(#[from] tokio::task::JoinError),
+    Stopped(#[from] Stopped),
 }
 
 /// Why a publish attempt failed.

@@ -18,16 +18,19 @@
 //! webhook/     publishing by HTTP requests, which may be repeated
 //! ```
 
+mod connector;
 mod error;
 pub mod files;
 mod format;
 pub(crate) mod kafka;
 pub(crate) mod postgres;
-pub(crate) mod register;
+mod register;
 mod staged;
-pub(crate) mod stdout;
-pub(crate) mod webhook;
+mod stdout;
+mod webhook;
 
+use connector::ensure_not_ahead;
+pub(crate) use connector::{Publication, Publisher, SinkConnector, find_connector, open_publisher};
 pub use error::Refused;
-pub(crate) use error::{PublishError, PublishRetry};
+pub(crate) use error::{PublishError, PublishRetry, SinkError};
 pub(crate) use format::{EncodedRows, rejection_reason, rejects_values};

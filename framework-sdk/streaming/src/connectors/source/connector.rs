@@ -1,47 +1,117 @@
-//! Common interface of all source kinds. The driver finds input with a [`SplitEnumerator`], and slots read it
-//! with a [`RangeReader`].
+//! The traits of a source: its settings are a [`SourceConnector`]. The driver finds input with its
+//! [`SplitEnumerator`], and slots read it with its [`RangeReader`].
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use async_trait::async_trait;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 use super::error::SourceError;
-use super::files::{FileEnumerator, FileRangeReader};
+use super::files::{FileEnumerator, FileSource};
 use super::format::{AccessPoint, RangeData};
-use super::generator::{self, GeneratorEnumerator};
-use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
-use super::received::{WalEnumerator, WalRangeReader};
+use super::kafka::{GroupMirror, Message};
 use super::scan::{Scan, ScanLimits, Wakeup};
-use crate::language::job::{Generator, Input, Job};
+use crate::connectors::ServiceProbe;
+use crate::language::job::{Input, Job, source_settings};
 use crate::storage::file_index::Fingerprint;
 use crate::storage::position::{Position, Range};
+use crate::storage::problems::ProblemTracker;
+use crate::storage::register::{Plan, Register, RegisterExtension};
 use crate::storage::stall::{StallReason, StallTracker};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Split enumerator: finds the input that follows a position.
-pub(crate) enum SplitEnumerator {
-    /// `None` while a scan runs on a blocking thread.
-    Files(Option<Box<FileEnumerator>>),
-    Generator(GeneratorEnumerator),
-    Kafka(Box<KafkaEnumerator>),
-    Received(Box<WalEnumerator>),
+pub(crate) fn find_connector(job: &Job) -> &dyn SourceConnector {
+    source_settings!(&job.source.input)
 }
 
-impl SplitEnumerator {
-    pub(crate) fn new(job: &Job) -> Self {
-        match &job.source.input {
-            Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(job, dir)))),
-            Input::Generator(generator) => Self::Generator(GeneratorEnumerator::new(*generator)),
-            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(job, topic))),
-            Input::Received(receiver) => Self::Received(Box::new(WalEnumerator::new(job, receiver))),
-        }
+pub(crate) fn open_enumerator(job: &Job) -> Box<dyn SplitEnumerator> {
+    find_connector(job).open_enumerator(job)
+}
+
+pub(crate) fn open_reader(job: &Job) -> Box<dyn RangeReader> {
+    find_connector(job).open_reader(job)
+}
+
+pub(crate) trait SourceConnector {
+    fn open_enumerator(&self, job: &Job) -> Box<dyn SplitEnumerator>;
+
+    fn open_reader(&self, job: &Job) -> Box<dyn RangeReader>;
+
+    fn probe(&self) -> Option<ServiceProbe> {
+        None
+    }
+}
+
+/// Split enumerator: finds the input that follows a position.
+#[async_trait]
+pub(crate) trait SplitEnumerator: Send + Sync {
+    /// Fails if the source cannot be read, or is inconsistent with the position.
+    async fn find_input(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+        problems: &ProblemTracker,
+    ) -> Result<Scan, SourceError>;
+
+    /// Waits until there is input after the last scan. A source that cannot wait returns at once, and is polled.
+    async fn wait_for_input(&mut self, _deadline: Instant) -> Wakeup {
+        Wakeup::MayHaveInput
     }
 
-    /// Returns the input after `position`.
-    ///
-    /// # Errors
-    /// If the source cannot be read, or is inconsistent with the position.
+    /// Returns why the source is unreachable, if it is.
+    async fn check_availability(&mut self) -> Option<String> {
+        None
+    }
+
+    /// Takes over what an earlier driver has stored beside the position.
+    fn resume(&mut self, _: &RegisterExtension) {}
+
+    /// Stores what the last scan has learned beside the position, and reports what it skips.
+    fn accept_scan(&mut self, _: &mut RegisterExtension, _has_plan: bool, _: &ProblemTracker) {}
+
+    /// Updates size estimates from the number of records and of absent offsets in a batch, and from its size.
+    fn update_estimates(&mut self, _records: u64, _absent: u64, _bytes: u64) {}
+
+    /// Reports the sum of [`RangeReader::take_deleted`] over a batch.
+    fn report_deleted(&self, _count: u64, _: &ProblemTracker) {}
+
+    /// Returns whether the input of a plan is lost, before or after its slots have run.
+    async fn has_lost_input(
+        &mut self,
+        _: &Plan,
+        _has_failed: bool,
+        _: &StallTracker,
+    ) -> Result<bool, JoinError> {
+        Ok(false)
+    }
+
+    /// Keeps what must outlive a plan that is dropped for lost input.
+    fn drop_plan(&self, _: &Plan, _: &mut Register, _: &mut RegisterExtension) {}
+
+    /// Reads these partitions after the others. If there are any, the first scan from that time on must be committed.
+    fn defer(&mut self, _partitions: Vec<i32>, _retry_at: Instant) {}
+
+    /// Is called once a position is published, so a consumer that takes over from it misses nothing. It must not wait.
+    fn mirror_position(&mut self, _: &Position) {}
+
+    fn mirror(&self) -> Option<&GroupMirror> {
+        None
+    }
+
+    /// Returns the file index and its owner, if the source reads files.
+    fn files(&self) -> Option<&FileEnumerator> {
+        None
+    }
+
+    fn files_mut(&mut self) -> Option<&mut FileSource> {
+        None
+    }
+}
+
+impl dyn SplitEnumerator {
+    /// Returns the input after `position`, and reports a wait for it.
     pub(crate) async fn scan(
         &mut self,
         position: &Position,
@@ -49,31 +119,9 @@ impl SplitEnumerator {
         stalls: &StallTracker,
     ) -> Result<Scan, SourceError> {
         stalls.begin(StallReason::Source);
-        let scan = match self {
-            Self::Files(_) => {
-                let position = position.clone();
-                let scan = self.with_files(move |files| files.scan(&position, limits, SystemTime::now()));
-                scan.await?.transpose().map(Option::unwrap_or_default)
-            }
-            Self::Generator(generator) => Ok(generator.scan(position, limits)),
-            Self::Kafka(kafka) => kafka.scan(position, limits).await,
-            Self::Received(logs) => logs.scan(position, limits, stalls.problems()).await,
-        }?;
-
-        if let Self::Files(Some(files)) = self {
-            files.report_objects(stalls.problems());
-        }
+        let scan = self.find_input(position, limits, stalls.problems()).await?;
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
-    }
-
-    /// Waits until there is input after the last scan. A source that cannot wait returns at once, and is polled.
-    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
-        match self {
-            Self::Files(_) | Self::Generator(_) => Wakeup::MayHaveInput,
-            Self::Kafka(kafka) => Box::pin(kafka.wait_for_input(deadline)).await,
-            Self::Received(logs) => logs.wait_for_input(deadline).await,
-        }
     }
 
     /// Runs `work` on a blocking thread. Returns `None` if this is not a file source.
@@ -81,19 +129,8 @@ impl SplitEnumerator {
         &mut self,
         work: impl FnOnce(&mut FileEnumerator) -> T + Send + 'static,
     ) -> Result<Option<T>, SourceError> {
-        let Self::Files(idle) = self else { return Ok(None) };
-        let lost =
-            || SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"));
-        let mut files = idle.take().ok_or_else(lost)?;
-
-        let handle = tokio::task::spawn_blocking(move || (work(&mut files), files));
-        let (result, files) = handle.await.map_err(|_| lost())?;
-        *idle = Some(files);
-        Ok(Some(result))
-    }
-
-    pub(crate) fn files(&self) -> Option<&FileEnumerator> {
-        if let Self::Files(files) = self { files.as_deref() } else { None }
+        let Some(files) = self.files_mut() else { return Ok(None) };
+        files.run(work).await.map(Some)
     }
 
     /// Polls the source's availability and reports it to `stalls` until dropped. Slots that lose the source after the
@@ -102,19 +139,8 @@ impl SplitEnumerator {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             stalls.begin(StallReason::Source);
-            let stall_reason = match self {
-                Self::Files(_) | Self::Generator(_) => None,
-                Self::Kafka(kafka) => kafka.check_availability().await,
-                Self::Received(logs) => logs.check_availability().await,
-            };
+            let stall_reason = self.check_availability().await;
             stalls.set(StallReason::Source, stall_reason.as_deref());
-        }
-    }
-
-    /// Updates size estimates from the number of records and of absent offsets in a batch, and from its size.
-    pub(crate) fn update_estimates(&mut self, records: u64, absent: u64, bytes: u64) {
-        if let Self::Kafka(kafka) = self {
-            kafka.update_estimates(records, absent, bytes);
         }
     }
 }
@@ -126,47 +152,28 @@ pub(crate) enum RawRecords {
     Messages(Vec<Message>),
 }
 
-/// Reads planned ranges. Every read of a range returns the same records.
-pub(crate) enum RangeReader {
-    Files(Box<FileRangeReader>),
-    Generator(Generator),
-    Kafka(Box<KafkaRangeReader>),
-    Received(Box<WalRangeReader>),
+/// What the driver knew about a file when it planned a range of it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FileHints<'a> {
+    /// How the file began.
+    pub(crate) head: Option<Fingerprint>,
+    /// A faster way to the range.
+    pub(crate) point: Option<&'a AccessPoint>,
 }
 
-impl RangeReader {
-    pub(crate) fn new(job: &Job) -> Self {
-        match &job.source.input {
-            Input::Files(_) => Self::Files(Box::new(FileRangeReader::new(&job.source))),
-            Input::Generator(generator) => Self::Generator(*generator),
-            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaRangeReader::new(&job.name, topic))),
-            Input::Received(receiver) => Self::Received(Box::new(WalRangeReader::new(job, receiver))),
-        }
+/// Reads planned ranges. Every read of a range returns the same records.
+pub(crate) trait RangeReader: Send + Sync {
+    /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
+    /// to its end. Fails if they cannot be read, or have changed since the range was planned. Blocking.
+    fn read_next(&mut self, range: &Range, at: &mut u64, _: FileHints) -> Result<RawRecords, SourceError>;
+
+    /// Returns how many planned records it has skipped since the last call, because they no longer exist.
+    fn take_deleted(&mut self) -> u64 {
+        0
     }
 
-    /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
-    /// to its end. `head` is how a file began when the range was planned, and `point` a faster way to the range.
-    /// Blocking.
-    ///
-    /// # Errors
-    /// If the records cannot be read, or have changed since the range was planned.
-    pub(crate) fn read(
-        &mut self,
-        range: &Range,
-        head: Option<Fingerprint>,
-        point: Option<&AccessPoint>,
-        at: &mut u64,
-    ) -> Result<RawRecords, SourceError> {
-        let data = match self {
-            Self::Files(files) => files.read(range, head, point)?,
-            Self::Generator(generator) => generator::read(*generator, range),
-            Self::Kafka(kafka) => return kafka.read(range, at).map(RawRecords::Messages),
-            Self::Received(logs) => {
-                *at = range.end;
-                return logs.read(range).map(RawRecords::Messages);
-            }
-        };
-        *at = range.end;
-        Ok(RawRecords::Lines(data))
+    /// Returns whether a range may have more records than were planned.
+    fn has_estimated_counts(&self) -> bool {
+        false
     }
 }

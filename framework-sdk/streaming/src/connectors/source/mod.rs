@@ -2,7 +2,7 @@
 //! same records.
 //!
 //! ```text
-//! connector.rs  common interface of all source kinds
+//! connector.rs  the traits that a source implements
 //! scan.rs       what split enumerators and range readers return
 //! alignment.rs  how splits with a backlog hold the watermark, and which is read first
 //! decode.rs     fields → typed values
@@ -28,7 +28,10 @@ mod scan;
 #[doc(hidden)]
 pub use crate::connectors::registry::MessageFuzzer;
 pub use crate::storage::position::{FilePosition, Position, Range};
-pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
+pub(crate) use connector::{
+    FileHints, RangeReader, RawRecords, SourceConnector, SplitEnumerator, find_connector, open_enumerator,
+    open_reader,
+};
 pub use error::SourceError;
 #[doc(hidden)]
 pub use format::read_file_in_batches;

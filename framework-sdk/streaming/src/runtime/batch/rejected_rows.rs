@@ -10,8 +10,8 @@ use tepui_proto::stream_status::RecordSample;
 use super::dead_letters::{DeadLetters, FIRST_REJECTION_SLOT};
 use super::samples::sample_bad;
 use super::task::SlotTask;
-use crate::connectors::sink::PublishRetry;
-use crate::connectors::sink::postgres::{PostgresPublisher, Rejection, render_as_json};
+use crate::connectors::sink::postgres::{Rejection, render_as_json};
+use crate::connectors::sink::{PublishRetry, Publisher};
 use crate::language::job::{Job, OnBadRecord};
 use crate::runtime::driver::EngineError;
 use crate::storage::register::{OutputFile, Register};
@@ -27,7 +27,7 @@ pub(crate) struct RejectedRows {
 
 /// Stores the dead letters of the last committed batch, which must be published. Safe to repeat.
 pub(crate) async fn collect_rejected_rows(
-    publisher: &mut PostgresPublisher,
+    publisher: &mut dyn Publisher,
     job: &Job,
     disk: Disk,
     register: &Register,

@@ -6,9 +6,9 @@
 use super::bad_record::RecordError;
 use super::dead_letters::{DeadLetters, SINK_SLOT};
 use super::task::SlotTask;
-use crate::connectors::sink::kafka::{KafkaPublisher, MessageLimits};
-use crate::connectors::sink::{PublishError, PublishRetry, Refused};
-use crate::language::job::{Job, OnBadRecord};
+use crate::connectors::sink::kafka::MessageLimits;
+use crate::connectors::sink::{PublishError, PublishRetry, Publisher, Refused};
+use crate::language::job::{Job, OnBadRecord, SinkCapability};
 use crate::storage::register::{OutputFile, Register};
 use crate::storage::stall::StallTracker;
 use crate::storage::{Disk, StorageLocation, names, read_verified};
@@ -17,14 +17,14 @@ use crate::storage::{Disk, StorageLocation, names, read_verified};
 const EXCERPT_CHARS: usize = 100;
 
 /// Treats the staged rows that the topic would reject as bad records. Call it before `register` is committed.
-pub(crate) async fn screen_for_topic(
-    publisher: &mut KafkaPublisher,
+pub(crate) async fn screen_rows(
+    publisher: &mut dyn Publisher,
     job: &Job,
     disk: Disk,
     register: &mut Register,
     stalls: &StallTracker,
 ) -> Result<(), Refused> {
-    if register.committed.outputs.is_empty() {
+    if !job.sink.has(SinkCapability::RowLimits) || register.committed.outputs.is_empty() {
         return Ok(());
     }
 
@@ -37,18 +37,18 @@ pub(crate) async fn screen_for_topic(
 }
 
 async fn try_screen(
-    publisher: &mut KafkaPublisher,
+    publisher: &mut dyn Publisher,
     job: &Job,
     disk: Disk,
     register: &mut Register,
 ) -> Result<(), PublishError> {
-    let limits = publisher.read_limits().await?;
+    let Some(limits) = publisher.read_limits().await? else { return Ok(()) };
     if !register.committed.outputs.iter().any(|file| limits.may_reject(file.bytes)) {
         return Ok(());
     }
 
     let job = job.clone();
-    let staging = publisher.staging().clone();
+    let staging = job.staging_dir();
     let staged = register.clone();
     let screened = tokio::task::spawn_blocking(move || screen_output(&job, disk, &staging, &limits, staged));
     *register = screened.await.map_err(|error| PublishError::Transient(error.to_string()))??;

@@ -20,7 +20,7 @@ use crate::connectors::sink::postgres::find_key_inputs;
 use crate::connectors::sink::{EncodedRows, rejection_reason, rejects_values};
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::files::ParquetFiles;
-use crate::connectors::source::{RangeReader, RawRecords, SourceError};
+use crate::connectors::source::{FileHints, RangeReader, RawRecords, SourceError, open_reader};
 use crate::language::job::{Job, OnBadRecord, OnLate, Operator};
 use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::{CutColumns, Value};
@@ -40,7 +40,7 @@ pub(crate) struct SlotRunner {
     /// Whether one record can become several.
     pub(super) fans_out: bool,
     pub(super) stateful: Option<StatefulOperators>,
-    pub(super) reader: RangeReader,
+    pub(super) reader: Box<dyn RangeReader>,
     pub(super) parquet: ParquetFiles,
     pub(super) schemas: SlotSchemas,
     pub(super) sink: FileSink,
@@ -97,7 +97,7 @@ impl SlotRunner {
             awaits_table: false,
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
-            reader: RangeReader::new(job),
+            reader: open_reader(job),
             parquet: ParquetFiles::new(&job.source),
             schemas: SlotSchemas::new(job),
             sink: FileSink::new(job, disk),
@@ -169,7 +169,7 @@ impl SlotRunner {
             while at < range.end {
                 let piece = self
                     .reader
-                    .read(range, head, point, &mut at)
+                    .read_next(range, &mut at, FileHints { head, point })
                     .map_err(|error| read_failure(&self.job, error))?;
                 records += match &piece {
                     RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
@@ -183,11 +183,9 @@ impl SlotRunner {
             progress.local_times.end_range(&task.ranges[index].file);
             progress.records += records;
             progress.absent += range.records.saturating_sub(records);
-            if let RangeReader::Kafka(reader) = &mut self.reader {
-                progress.deleted += reader.take_deleted();
+            progress.deleted += self.reader.take_deleted();
+            if self.reader.has_estimated_counts() {
                 progress.surplus += records.saturating_sub(range.records);
-            } else if let RangeReader::Received(reader) = &mut self.reader {
-                progress.deleted += reader.take_lost_records();
             }
         }
 

@@ -20,7 +20,6 @@ mod drift;
 mod drops;
 mod early_merge;
 mod hazards;
-mod kafka;
 mod lost_input;
 mod notes;
 mod output;
@@ -31,6 +30,7 @@ mod storage;
 mod sweep;
 mod termination;
 mod waiting;
+mod warnings;
 mod watermark;
 
 use std::future::Future;
@@ -49,9 +49,9 @@ use self::watermark::JobTime;
 use super::details::DetailsWriter;
 use super::error::EngineError;
 use super::history::BatchHistory;
-use super::publisher::Publisher;
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::source::SplitEnumerator;
+use crate::connectors::sink::{Publication, PublishRetry, Publisher, open_publisher};
+use crate::connectors::source::{SplitEnumerator, open_enumerator};
 use crate::language::job::{Job, Rules, Signature};
 use crate::operators::StatefulOperators;
 use crate::runtime::batch::pacing::Pacer;
@@ -109,10 +109,10 @@ pub(crate) struct EngineSetup<S, X, P> {
 pub(crate) struct Engine<S, X, P> {
     setup: EngineSetup<S, X, P>,
     sink: FileSink,
-    publisher: Publisher,
+    publisher: Box<dyn Publisher>,
     /// Held during a publication.
     publishing: Arc<Mutex<()>>,
-    enumerator: SplitEnumerator,
+    enumerator: Box<dyn SplitEnumerator>,
     /// Keyed state, once loaded. `None` if the job does not aggregate.
     shards: Option<ShardedState>,
     register: Register,
@@ -155,10 +155,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
         let sink = FileSink::new(job, setup.disk);
         Self {
-            publisher: Publisher::new(job, &sink, setup.disk),
+            publisher: open_publisher(job, &sink, setup.disk),
             publishing: Arc::default(),
             sink,
-            enumerator: SplitEnumerator::new(job),
+            enumerator: open_enumerator(job),
             shards: None,
             register: Register::new(job),
             extension: RegisterExtension::default(),
@@ -282,7 +282,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         for batch in [self.register.committed.batch, self.register.committed.batch + 1] {
             self.remove_superseded_letters(batch).await;
         }
-        self.resume_offsets();
+        self.enumerator.resume(&self.extension);
         Box::pin(self.check_moved_dirs()).await?;
         self.check_rolled_output().await?;
         self.load_state().await?;
@@ -291,7 +291,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         // The previous driver may have died between its commit and the publication. That output must be published
         // before the next commit replaces the list of its files.
         self.publish().await?;
-        Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await
+        Ok(self.publisher.check_position(&self.register, &self.stalls).await?)
     }
 
     async fn run_publish_only(&mut self) -> Result<(), EngineError> {
@@ -356,14 +356,20 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     async fn publish(&mut self) -> Result<(), EngineError> {
         let _publishing = Arc::clone(&self.publishing).lock_owned().await;
-        if let Publisher::Kafka(sink) = &mut self.publisher {
-            sink.legacy = self.extension.legacy;
-        }
-        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
+        let batch = Publication {
+            register: &self.register,
+            legacy: self.extension.legacy,
+            notes: &self.setup.store,
+            probe: &self.setup.probe,
+        };
+        let mut retry = PublishRetry::new(&self.stalls);
+        self.publisher.publish(&batch, &mut retry).await?;
+        retry.finish();
+
         Box::pin(self.review_mirror()).await?;
         Box::pin(self.finish_publication()).await?;
         self.stalls.set_published(self.register.committed.batch);
-        self.mirror_position();
+        self.enumerator.mirror_position(&self.register.committed.position);
         Ok(())
     }
 }

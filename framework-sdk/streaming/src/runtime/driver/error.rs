@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::connectors::sink::Refused;
+use crate::connectors::sink::{Refused, SinkError};
 use crate::connectors::source::SourceError;
 use crate::language::job::Uncomputable;
 use crate::runtime::batch::{Inconsistent, SlotFailure};
@@ -87,6 +87,17 @@ impl EngineError {
             Self::Slot(slot) => !slot.transient,
             Self::Savepoint(error) => !error.is_transient(),
             _ => false,
+        }
+    }
+}
+
+impl From<SinkError> for EngineError {
+    fn from(error: SinkError) -> Self {
+        match error {
+            SinkError::Refused(error) => Self::Sink(error),
+            SinkError::File(error) => Self::File(error),
+            SinkError::Thread(error) => Self::Thread(error.to_string()),
+            SinkError::Stopped(error) => Self::Stopped(error),
         }
     }
 }

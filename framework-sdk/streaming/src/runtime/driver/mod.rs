@@ -5,7 +5,6 @@
 //! engine.rs            claim → recover → (run slots → commit → publish)*; generic over register, executors and probe
 //! merge.rs             slot results → keyed state and output files
 //! deduplication.rs     the keys of a batch's slots → their duplicates
-//! publisher.rs         committed output → the sink, with retries
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
 //! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
@@ -35,7 +34,6 @@ pub(crate) mod memory;
 mod merge;
 mod observer;
 pub(crate) mod pool;
-mod publisher;
 mod receivers;
 mod requests;
 mod resources;

@@ -35,6 +35,7 @@ pub(crate) use end_offsets::EndOffsets;
 pub(crate) use extension::RegisterExtension;
 pub(crate) use leader_epochs::{LeaderEpoch, LeaderEpochs, PartitionEpochs};
 pub(crate) use resumption::{Resumption, StoredJob};
+pub(crate) use store::NoteStore;
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 pub(crate) use summary::RegisterSummary;
 use tepui_proto::stream_status;

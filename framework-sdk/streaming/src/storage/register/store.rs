@@ -2,6 +2,8 @@
 
 use std::future::Future;
 
+use async_trait::async_trait;
+
 /// A value and its version, which counts the writes so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned {
@@ -52,5 +54,23 @@ pub trait RegisterStore: Send + Sync {
     /// Returns the number of entries in the log that this register shares with others, if it has one. Best effort.
     fn read_log_index(&self) -> impl Future<Output = Option<u64>> + Send {
         std::future::ready(None)
+    }
+}
+
+/// The auxiliary registers of a [`RegisterStore`], as a trait object.
+#[async_trait]
+pub(crate) trait NoteStore: Sync {
+    async fn get_note(&self, key: &str) -> Result<Vec<u8>, StoreError>;
+    async fn set_note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError>;
+}
+
+#[async_trait]
+impl<S: RegisterStore> NoteStore for S {
+    async fn get_note(&self, key: &str) -> Result<Vec<u8>, StoreError> {
+        self.read_note(key).await
+    }
+
+    async fn set_note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError> {
+        self.note(key, value).await
     }
 }

@@ -14,6 +14,7 @@
 //!
 //! With `partition_by`, `roll_size` or `roll_age`, rows are staged as spools instead, and `rolling/` makes the files.
 
+pub(crate) mod publisher;
 pub(crate) mod rolling;
 pub(crate) mod superseded;
 

@@ -13,6 +13,7 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use krafka::admin::OffsetSpec;
@@ -21,14 +22,17 @@ use krafka::{Kafka, Record};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::PublishError;
+use super::files::FileSink;
+use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, SinkError, ensure_not_ahead};
+use crate::connectors::ServiceProbe;
 use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
 use crate::connectors::registry::AvroEncoder;
 use crate::language::job::{Job, KafkaTarget};
 use crate::language::value::Column;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{OutputFile, Register};
-use crate::storage::{StorageLocation, fetch_verified};
+use crate::storage::stall::StallTracker;
+use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
 use limits::{message_key, to_codec};
@@ -55,7 +59,7 @@ const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 const UNSAFE_MARKER: ProblemKind = ProblemKind("unsafe_marker");
 
 /// Publishes committed batches to one topic.
-pub(crate) struct KafkaPublisher {
+struct KafkaPublisher {
     job: String,
     marker_topic: String,
     /// Why that topic may lose the marker, as of the last connect.
@@ -75,7 +79,7 @@ pub(crate) struct KafkaPublisher {
     /// False only in negative-control tests.
     uses_marker: bool,
     /// The job was begun by release 0.1.0, and keeps its encoding of message keys.
-    pub(crate) legacy: bool,
+    legacy: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -84,42 +88,83 @@ struct CommitMarker {
     batch: u64,
 }
 
-impl KafkaPublisher {
-    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: StorageLocation, uses_marker: bool) -> Self {
-        Self {
+impl SinkConnector for KafkaTarget {
+    fn open(&self, job: &Job, files: &FileSink, disk: Disk) -> Box<dyn Publisher> {
+        Box::new(KafkaPublisher {
             job: job.name.clone(),
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             marker_risk: None,
-            target: target.clone(),
+            target: self.clone(),
             columns: job.output_columns(),
             avro: None,
-            staging,
+            staging: files.staging().clone(),
             producer: None,
             config_client: None,
             prefetched_limits: None,
             legacy: false,
             published_batch: 0,
-            uses_marker,
+            uses_marker: disk.publishes_idempotently(),
+        })
+    }
+
+    fn probe(&self, _: &Job) -> Option<ServiceProbe> {
+        Some(ServiceProbe::of_brokers(&self.cluster.brokers))
+    }
+}
+
+#[async_trait]
+impl Publisher for KafkaPublisher {
+    async fn publish(&mut self, batch: &Publication<'_>, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        self.legacy = batch.legacy;
+        loop {
+            let attempt = match self.send(batch.register).await {
+                Ok(true) => {
+                    batch.reach_midpoint().await?;
+                    self.commit(batch.register).await
+                }
+                Ok(false) => Ok(()),
+                Err(error) => Err(error),
+            };
+            let Err(error) = attempt else { return Ok(()) };
+            retry.back_off(error).await?;
         }
     }
 
-    pub(crate) fn staging(&self) -> &StorageLocation {
-        &self.staging
+    async fn check_position(&mut self, register: &Register, stalls: &StallTracker) -> Result<(), SinkError> {
+        let mut retry = PublishRetry::new(stalls);
+        let marked = loop {
+            match Box::pin(self.find_marked_batch(register)).await {
+                Ok(marked) => break marked,
+                Err(error) => retry.back_off(error).await?,
+            }
+        };
+        retry.finish();
+
+        self.report_marker_risk(stalls.problems());
+        ensure_not_ahead(marked, register)
     }
 
-    /// Reads the limits for the next [`Self::read_limits`], which also reports any error.
-    pub(crate) async fn prefetch_limits(&mut self) {
+    async fn realign(&mut self, register: &Register, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        let mut first_read = None;
+        while let Err(error) = Box::pin(self.move_marker(register, &mut first_read)).await {
+            retry.back_off(error).await?;
+        }
+        Ok(())
+    }
+
+    async fn prefetch_limits(&mut self) {
         self.prefetched_limits = self.fetch_limits().await.ok().map(|limits| (Instant::now(), limits));
     }
 
-    /// Returns what the topic currently accepts.
-    pub(crate) async fn read_limits(&mut self) -> Result<MessageLimits, PublishError> {
+    async fn read_limits(&mut self) -> Result<Option<MessageLimits>, PublishError> {
         match self.prefetched_limits.take() {
-            Some((read_at, limits)) if read_at.elapsed() <= MAX_PREFETCH_AGE => Ok(limits),
-            _ => self.fetch_limits().await,
+            Some((read_at, limits)) if read_at.elapsed() <= MAX_PREFETCH_AGE => Ok(Some(limits)),
+            _ => self.fetch_limits().await.map(Some),
         }
     }
+}
 
+impl KafkaPublisher {
     async fn fetch_limits(&mut self) -> Result<MessageLimits, PublishError> {
         // The client is kept only on success.
         let mut client = self.config_client.take();
@@ -142,7 +187,7 @@ impl KafkaPublisher {
     }
 
     /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
-    pub(crate) async fn send(&mut self, register: &Register) -> Result<bool, PublishError> {
+    async fn send(&mut self, register: &Register) -> Result<bool, PublishError> {
         let outputs = &register.committed.outputs;
         if outputs.is_empty() {
             return Ok(false);
@@ -185,14 +230,14 @@ impl KafkaPublisher {
     }
 
     /// Returns the batch of the marker. Connects if no batch has needed that yet.
-    pub(crate) async fn find_marked_batch(&mut self, register: &Register) -> Result<u64, PublishError> {
+    async fn find_marked_batch(&mut self, register: &Register) -> Result<u64, PublishError> {
         if self.producer.is_none() {
             self.producer = Some(self.open(register).await?);
         }
         Ok(self.published_batch)
     }
 
-    pub(crate) fn report_marker_risk(&self, problems: &ProblemTracker) {
+    fn report_marker_risk(&self, problems: &ProblemTracker) {
         let message = self
             .marker_risk
             .as_ref()
@@ -205,7 +250,7 @@ impl KafkaPublisher {
     }
 
     /// Sets a marker that is ahead back to the last committed batch, unless it has changed since `first_read`.
-    pub(crate) async fn realign(
+    async fn move_marker(
         &mut self,
         register: &Register,
         first_read: &mut Option<u64>,
@@ -236,7 +281,7 @@ impl KafkaPublisher {
     }
 
     /// Commits the open transaction.
-    pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
+    async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
         let lost = || PublishError::Transient("the transaction is no longer open".to_owned());
         let producer = self.producer.take().ok_or_else(lost)?;
         producer.commit().await.map_err(KafkaFault::from)?;

@@ -38,6 +38,8 @@ mod tls;
 mod unchanged;
 
 pub(crate) use copy_text::render_as_json;
-pub(crate) use mirror::WAITING_RETRY_INTERVAL;
-pub(crate) use publisher::{PostgresPublisher, find_key_inputs};
+pub(crate) use mirror::{MirrorReport, WAITING_RETRY_INTERVAL};
+#[cfg(test)]
+pub(crate) use publisher::PostgresPublisher;
+pub(crate) use publisher::find_key_inputs;
 pub(crate) use rejections::Rejection;

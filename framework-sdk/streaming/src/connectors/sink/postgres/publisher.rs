@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio_postgres::config::LoadBalanceHosts;
+use async_trait::async_trait;
+use tokio_postgres::config::{Host, LoadBalanceHosts};
 
 use super::copy_text::LineConverter;
 use super::dates::DateCheck;
@@ -11,12 +12,19 @@ use super::mirror::{MirrorLoader, MirrorReport};
 use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, LoadedRows, Statements};
-use crate::connectors::sink::PublishError;
+use crate::connectors::ServiceProbe;
+use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::staged::StagedReader;
+use crate::connectors::sink::{
+    Publication, PublishError, PublishRetry, Publisher, SinkConnector, SinkError, ensure_not_ahead,
+};
 use crate::language::job::{Job, OnBadRecord, PostgresTable};
 use crate::language::value::Column;
-use crate::storage::StorageLocation;
 use crate::storage::register::Register;
+use crate::storage::stall::StallTracker;
+use crate::storage::{Disk, StorageLocation};
+
+const POSTGRES_PORT: u16 = 5432;
 
 /// Timeout for connecting and preparing a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +46,7 @@ pub(crate) struct PostgresPublisher {
     /// like one that hangs.
     apply_timeout: Duration,
     /// The batch of the marker, as last read.
-    pub(crate) marked_batch: u64,
+    marked_batch: u64,
     /// Whether the job continues without the rows that the server rejects.
     omits_rejected_rows: bool,
     /// Whether the database had a table of rejected rows when the marker was last read.
@@ -72,6 +80,114 @@ pub(crate) struct LoadedBatch<'a> {
     session: Session,
     register: &'a Register,
     method: Method,
+}
+
+impl SinkConnector for PostgresTable {
+    fn open(&self, job: &Job, files: &FileSink, disk: Disk) -> Box<dyn Publisher> {
+        Box::new(PostgresPublisher::new(job, self, files.staging().clone(), disk.publishes_idempotently()))
+    }
+
+    fn probe(&self, _: &Job) -> Option<ServiceProbe> {
+        let server = &self.server;
+        let ports = server.get_ports();
+        let mut addresses = Vec::new();
+        for (index, host) in server.get_hosts().iter().enumerate() {
+            let Host::Tcp(name) = host else { return Some(ServiceProbe::Errors) };
+            let host = server.get_hostaddrs().get(index).map_or_else(|| name.clone(), ToString::to_string);
+            let port = ports.get(index).or(ports.first()).unwrap_or(&POSTGRES_PORT);
+            addresses.push(if host.contains(':') {
+                format!("[{host}]:{port}")
+            } else {
+                format!("{host}:{port}")
+            });
+        }
+        Some(if addresses.is_empty() { ServiceProbe::Errors } else { ServiceProbe::Connect(addresses) })
+    }
+}
+
+#[async_trait]
+impl Publisher for PostgresPublisher {
+    async fn publish(&mut self, batch: &Publication<'_>, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        loop {
+            let attempt = match self.load(batch.register).await {
+                Ok(Some(loaded)) => {
+                    batch.reach_midpoint().await?;
+                    loaded.apply().await
+                }
+                Ok(None) => Ok(()),
+                Err(error) => Err(error),
+            };
+            let Err(error) = attempt else { return Ok(()) };
+            retry.back_off(error).await?;
+        }
+    }
+
+    async fn check_position(&mut self, register: &Register, _: &StallTracker) -> Result<(), SinkError> {
+        ensure_not_ahead(self.marked_batch, register)
+    }
+
+    async fn realign(&mut self, register: &Register, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        let mut first_read = None;
+        while let Err(error) = Box::pin(self.move_marker(register, &mut first_read)).await {
+            retry.back_off(error).await?;
+        }
+        Ok(())
+    }
+
+    /// With `sink.create`, adds the job's columns that are not among `old_columns`. Any other column that the table
+    /// lacks was renamed or dropped there, or the table is the wrong one, so that remains an error.
+    async fn add_columns(&mut self, old_columns: &[Column]) -> Result<(), PublishError> {
+        let mut new_columns = self.statements.add_columns.clone();
+        new_columns.retain(|(name, _)| old_columns.iter().all(|old| old.name != *name));
+        if !new_columns.is_empty() {
+            self.session = Some(self.open_session(&new_columns).await?);
+        }
+        Ok(())
+    }
+
+    async fn read_rejections(
+        &mut self,
+        register: &Register,
+        after: u64,
+    ) -> Result<Vec<Rejection>, PublishError> {
+        if !self.may_have_rejections {
+            return Ok(Vec::new());
+        }
+
+        let session = self.take_session().await?;
+        let rows = session.query(&rejections::select_page(register, after)).await?;
+
+        let invalid = || {
+            PublishError::permanent("sink.url", format!("table {} has an invalid row", sql::REJECTION_TABLE))
+        };
+        let mut page: Vec<Rejection> =
+            rows.iter().map(Rejection::parse).collect::<Option<_>>().ok_or_else(invalid)?;
+
+        if let Some(mirror) = &self.mirror {
+            let staged = page.partition_point(|rejection| rejection.row <= count_rows(register));
+            mirror.complete_rejections(&session, register, &mut page[staged..]).await?;
+        }
+        self.session = Some(session);
+        Ok(page)
+    }
+
+    async fn report_mirror(&mut self, register: &Register) -> Result<Option<MirrorReport>, PublishError> {
+        if self.mirror.is_none() {
+            return Ok(Some(MirrorReport::default()));
+        }
+
+        let session = self.take_session().await?;
+        let mut report = MirrorReport::default();
+        if let Some(mirror) = &mut self.mirror {
+            report = mirror.report(&session, register).await?;
+        }
+        self.session = Some(session);
+        Ok(Some(report))
+    }
+
+    fn note(&self) -> Option<String> {
+        self.dates.note()
+    }
 }
 
 impl PostgresPublisher {
@@ -131,61 +247,8 @@ impl PostgresPublisher {
         Err(error)
     }
 
-    /// Returns the next rejected rows of the last committed batch, which must be published: those after row `after`.
-    pub(crate) async fn read_rejections(
-        &mut self,
-        register: &Register,
-        after: u64,
-    ) -> Result<Vec<Rejection>, PublishError> {
-        if !self.may_have_rejections {
-            return Ok(Vec::new());
-        }
-
-        let session = self.take_session().await?;
-        let rows = session.query(&rejections::select_page(register, after)).await?;
-
-        let invalid = || {
-            PublishError::permanent("sink.url", format!("table {} has an invalid row", sql::REJECTION_TABLE))
-        };
-        let mut page: Vec<Rejection> =
-            rows.iter().map(Rejection::parse).collect::<Option<_>>().ok_or_else(invalid)?;
-
-        if let Some(mirror) = &self.mirror {
-            let staged = page.partition_point(|rejection| rejection.row <= count_rows(register));
-            mirror.complete_rejections(&session, register, &mut page[staged..]).await?;
-        }
-        self.session = Some(session);
-        Ok(page)
-    }
-
-    /// Returns the condition of a mirror after the last committed batch, which must be published.
-    pub(crate) async fn report_mirror(&mut self, register: &Register) -> Result<MirrorReport, PublishError> {
-        if self.mirror.is_none() {
-            return Ok(MirrorReport::default());
-        }
-
-        let session = self.take_session().await?;
-        let mut report = MirrorReport::default();
-        if let Some(mirror) = &mut self.mirror {
-            report = mirror.report(&session, register).await?;
-        }
-        self.session = Some(session);
-        Ok(report)
-    }
-
-    /// With `sink.create`, adds the job's columns that are not among `old_columns`. Any other column that the table
-    /// lacks was renamed or dropped there, or the table is the wrong one, so that remains an error.
-    pub(crate) async fn add_columns(&mut self, old_columns: &[Column]) -> Result<(), PublishError> {
-        let mut new_columns = self.statements.add_columns.clone();
-        new_columns.retain(|(name, _)| old_columns.iter().all(|old| old.name != *name));
-        if !new_columns.is_empty() {
-            self.session = Some(self.open_session(&new_columns).await?);
-        }
-        Ok(())
-    }
-
     /// Moves the marker next to the last committed batch, unless it has changed since `first_read`.
-    pub(crate) async fn realign(
+    async fn move_marker(
         &mut self,
         register: &Register,
         first_read: &mut Option<u64>,
@@ -219,11 +282,6 @@ impl PostgresPublisher {
             }
             error => error.stop(),
         }
-    }
-
-    /// Returns what the job's status should say about the table.
-    pub(crate) fn note(&self) -> Option<String> {
-        self.dates.note()
     }
 
     async fn take_session(&mut self) -> Result<Session, PublishError> {

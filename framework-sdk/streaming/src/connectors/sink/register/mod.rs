@@ -5,12 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::PublishError;
-use crate::storage::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
-use crate::storage::{StorageLocation, fetch_verified};
+use super::files::FileSink;
+use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, SinkError};
+use crate::language::job::{Job, RegisterOutput};
+use crate::storage::register::{MAX_REGISTER_BYTES, NoteStore, OutputFile, Register, TABLE_KEY};
+use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 /// The register's value. External clients depend on these field names.
 #[derive(Default, Serialize, Deserialize)]
@@ -24,22 +27,30 @@ struct OutputTable {
 }
 
 /// Publishes committed batches to the masters' registers.
-pub(crate) struct TablePublisher {
+struct TablePublisher {
     key: Vec<String>,
     staging: StorageLocation,
 }
 
-impl TablePublisher {
-    pub(crate) fn new(key: &[String], staging: StorageLocation) -> Self {
-        Self { key: key.to_vec(), staging }
+impl SinkConnector for RegisterOutput {
+    fn open(&self, _: &Job, files: &FileSink, _: Disk) -> Box<dyn Publisher> {
+        Box::new(TablePublisher { key: self.clone(), staging: files.staging().clone() })
     }
+}
 
+#[async_trait]
+impl Publisher for TablePublisher {
+    async fn publish(&mut self, batch: &Publication<'_>, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        while let Err(error) = self.write(batch.register, batch.notes).await {
+            retry.back_off(error).await?;
+        }
+        Ok(())
+    }
+}
+
+impl TablePublisher {
     /// Writes the rows of the last committed batch, unless they are already published.
-    pub(crate) async fn write(
-        &self,
-        register: &Register,
-        store: &impl RegisterStore,
-    ) -> Result<(), PublishError> {
+    async fn write(&self, register: &Register, store: &dyn NoteStore) -> Result<(), PublishError> {
         let committed = &register.committed;
         if committed.outputs.is_empty() {
             return Ok(());
@@ -47,7 +58,7 @@ impl TablePublisher {
 
         let transient =
             |error: crate::storage::register::StoreError| PublishError::Transient(error.to_string());
-        let written = store.read_note(TABLE_KEY).await.map_err(transient)?;
+        let written = store.get_note(TABLE_KEY).await.map_err(transient)?;
         let stored: Option<OutputTable> = match written.as_slice() {
             [] => None,
             text => Some(serde_json::from_slice(text).map_err(|error| {
@@ -86,7 +97,7 @@ impl TablePublisher {
             );
             return Err(PublishError::permanent("sink.key", message));
         }
-        store.note(TABLE_KEY, text).await.map_err(transient)
+        store.set_note(TABLE_KEY, text).await.map_err(transient)
     }
 
     fn has_key(&self, row: &RawValue) -> bool {

@@ -4,22 +4,38 @@
 
 use std::io::Write;
 
-use super::PublishError;
+use async_trait::async_trait;
+
+use super::files::FileSink;
+use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, SinkError};
+use crate::language::job::{Job, StdoutOutput};
 use crate::storage::register::Register;
-use crate::storage::{StorageLocation, fetch_verified};
+use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 /// Publishes committed batches to the driver's standard output.
-pub(crate) struct StdoutPublisher {
+struct StdoutPublisher {
     staging: StorageLocation,
 }
 
-impl StdoutPublisher {
-    pub(crate) fn new(staging: StorageLocation) -> Self {
-        Self { staging }
+impl SinkConnector for StdoutOutput {
+    fn open(&self, _: &Job, files: &FileSink, _: Disk) -> Box<dyn Publisher> {
+        Box::new(StdoutPublisher { staging: files.staging().clone() })
     }
+}
 
+#[async_trait]
+impl Publisher for StdoutPublisher {
+    async fn publish(&mut self, batch: &Publication<'_>, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        while let Err(error) = self.print(batch.register).await {
+            retry.back_off(error).await?;
+        }
+        Ok(())
+    }
+}
+
+impl StdoutPublisher {
     /// Prints the last committed batch.
-    pub(crate) async fn print(&self, register: &Register) -> Result<(), PublishError> {
+    async fn print(&self, register: &Register) -> Result<(), PublishError> {
         for file in &register.committed.outputs {
             let text = match fetch_verified(&self.staging, file.reference()).await {
                 // The job has finished: everything was printed and the staged files were swept.

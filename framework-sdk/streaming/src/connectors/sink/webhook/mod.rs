@@ -9,16 +9,19 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use reqwest::StatusCode;
 use tepui_tls::http::{
     LOST_CONNECTION_TIMEOUT, ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder, detect_lost_connections,
 };
 use tepui_tls::{Alpn, TrustRoots};
 
-use super::PublishError;
-use crate::language::job::{Webhook, load_password, sink_password_key};
+use super::files::FileSink;
+use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, SinkError};
+use crate::connectors::ServiceProbe;
+use crate::language::job::{Job, Webhook, load_password, sink_password_key};
 use crate::storage::register::Register;
-use crate::storage::{StorageLocation, fetch_verified, names};
+use crate::storage::{Disk, StorageLocation, fetch_verified, names};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
@@ -26,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
 
 /// Publishes committed batches to one URL.
-pub(crate) struct WebhookPublisher {
+struct WebhookPublisher {
     target: Webhook,
     staging: StorageLocation,
     client: Option<reqwest::Client>,
@@ -35,13 +38,42 @@ pub(crate) struct WebhookPublisher {
     was_slow: bool,
 }
 
-impl WebhookPublisher {
-    pub(crate) fn new(target: &Webhook, staging: StorageLocation) -> Self {
-        Self { target: target.clone(), staging, client: None, was_slow: false }
+impl SinkConnector for Webhook {
+    fn open(&self, _: &Job, files: &FileSink, _: Disk) -> Box<dyn Publisher> {
+        let staging = files.staging().clone();
+        Box::new(WebhookPublisher { target: self.clone(), staging, client: None, was_slow: false })
     }
 
+    fn probe(&self, _: &Job) -> Option<ServiceProbe> {
+        let is_set =
+            |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
+        let may_use_proxy = is_set(&format!("{}_proxy", self.url.scheme())) || is_set("all_proxy");
+
+        Some(match self.url.host_str().zip(self.url.port_or_known_default()) {
+            Some((host, port)) if !may_use_proxy => ServiceProbe::Connect(vec![format!("{host}:{port}")]),
+            _ => ServiceProbe::Errors,
+        })
+    }
+}
+
+#[async_trait]
+impl Publisher for WebhookPublisher {
+    async fn publish(&mut self, batch: &Publication<'_>, retry: &mut PublishRetry) -> Result<(), SinkError> {
+        for part in 0..batch.register.committed.outputs.len() {
+            if part == 1 {
+                batch.reach_midpoint().await?;
+            }
+            while let Err(error) = self.send(batch.register, part).await {
+                retry.back_off(error).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl WebhookPublisher {
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
-    pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
+    async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
         if register.published {
             return Ok(());
         }

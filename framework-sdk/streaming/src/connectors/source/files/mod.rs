@@ -1,6 +1,7 @@
 //! The file source: the files of a directory, or the objects under a prefix in S3.
 //!
 //! ```text
+//! connector.rs    the traits of a source
 //! listing.rs      directory listing, and the selection of input files
 //! objects.rs      the same for a prefix in S3, and the identity of objects
 //! archive.rs      objects that must be restored before they can be read
@@ -23,6 +24,7 @@ mod access_points;
 mod archive;
 mod backlog;
 mod columns_changed;
+mod connector;
 mod enumerator;
 mod fingerprint;
 mod index;
@@ -38,8 +40,8 @@ mod relocate;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use archive::has_archived;
 pub(crate) use columns_changed::{convert_index, find_selection_conflict};
+pub(crate) use connector::FileSource;
 pub(crate) use enumerator::FileEnumerator;
 pub(crate) use lake::{find_lake_table, is_table_error};
 pub(crate) use listing::select_files;

@@ -12,13 +12,16 @@ mod nexmark;
 
 use std::fmt::Write as _;
 
+use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::format::{Layout, RangeData};
 use super::scan::{Chunk, Scan, ScanLimits};
-use crate::language::job::Generator;
+use super::{FileHints, RangeReader, RawRecords, SourceConnector, SourceError, SplitEnumerator};
+use crate::language::job::{Generator, Job};
 use crate::language::time::format_rfc3339_ms;
 use crate::storage::position::{FilePosition, Position, Range};
+use crate::storage::problems::ProblemTracker;
 
 /// Used in place of a file name in positions and ranges.
 const POSITION_KEY: &str = "generator";
@@ -32,12 +35,41 @@ pub(crate) struct GeneratorEnumerator {
     start: Option<(Instant, u64)>,
 }
 
+impl SourceConnector for Generator {
+    fn open_enumerator(&self, _: &Job) -> Box<dyn SplitEnumerator> {
+        Box::new(GeneratorEnumerator::new(*self))
+    }
+
+    fn open_reader(&self, _: &Job) -> Box<dyn RangeReader> {
+        Box::new(*self)
+    }
+}
+
+#[async_trait]
+impl SplitEnumerator for GeneratorEnumerator {
+    async fn find_input(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+        _: &ProblemTracker,
+    ) -> Result<Scan, SourceError> {
+        Ok(self.scan(position, limits))
+    }
+}
+
+impl RangeReader for Generator {
+    fn read_next(&mut self, range: &Range, at: &mut u64, _: FileHints) -> Result<RawRecords, SourceError> {
+        *at = range.end;
+        Ok(RawRecords::Lines(read(*self, range)))
+    }
+}
+
 impl GeneratorEnumerator {
-    pub(super) fn new(generator: Generator) -> Self {
+    fn new(generator: Generator) -> Self {
         Self { generator, start: None }
     }
 
-    pub(super) fn scan(&mut self, position: &Position, limits: ScanLimits) -> Scan {
+    fn scan(&mut self, position: &Position, limits: ScanLimits) -> Scan {
         let next = position.get(POSITION_KEY).map_or(0, |at| at.offset);
         let (started_at, first) = *self.start.get_or_insert_with(|| (Instant::now(), next));
         let Generator { records_per_second, partitions, records, paced, .. } = self.generator;
@@ -69,7 +101,7 @@ impl GeneratorEnumerator {
 }
 
 /// Generates the records of `range` as CSV lines.
-pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
+fn read(generator: Generator, range: &Range) -> RangeData {
     let mut text = String::new();
     for number in range.start..range.end {
         let partition = number % generator.partitions;

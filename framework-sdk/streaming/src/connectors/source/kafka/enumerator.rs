@@ -3,25 +3,29 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tepui_std_ext::clock::unix_time_ms;
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::backlog::{self, PartitionBacklog};
 use super::mirror::GroupMirror;
 use super::offsets::{TopicOffsets, fetch_offsets};
+use super::reader::KafkaRangeReader;
 use super::start::{self, Offsets};
 use super::survey::survey_backlogs;
 use super::truncation::{EpochCheck, Epochs, Truncation, check_epochs, describe_stale_leader};
 use super::watcher::TopicWatcher;
+use crate::connectors::ServiceProbe;
 use crate::connectors::kafka::{Connection, KafkaFault};
-use crate::connectors::source::SourceError;
 use crate::connectors::source::alignment::{Horizon, PartitionAligner};
 use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
+use crate::connectors::source::{RangeReader, SourceConnector, SourceError, SplitEnumerator};
 use crate::language::job::{Begin, Job, KafkaTopic, OnGap};
-use crate::storage::position::Position;
+use crate::storage::position::{FilePosition, Position};
 use crate::storage::problems::{ProblemKind, ProblemTracker};
-use crate::storage::register::{PartitionEpochs, Plan};
+use crate::storage::register::{EndOffsets, PartitionEpochs, Plan, Register, RegisterExtension};
 use crate::storage::stall::{StallReason, StallTracker};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -41,7 +45,7 @@ const MESSAGES_DELETED: ProblemKind = ProblemKind("messages_deleted");
 const PARTITION_TRUNCATED: ProblemKind = ProblemKind("partition_truncated");
 
 /// Reports `offsets` that a job with `on_gap = "skip"` has lost.
-pub(crate) fn report_gap(problems: &ProblemTracker, job: &str, offsets: &str) {
+fn report_gap(problems: &ProblemTracker, job: &str, offsets: &str) {
     let message = format!("Kafka deleted {offsets} before the job read them");
     let remedy = "raise the topic's retention or give the job more executors";
     problems.raise_until_dismissed(MESSAGES_DELETED, job, &message, remedy);
@@ -66,7 +70,7 @@ enum InputEnd {
 }
 
 /// Split enumerator for one topic.
-pub(crate) struct KafkaEnumerator {
+struct KafkaEnumerator {
     job: String,
     topic: KafkaTopic,
     connection: Option<Connection>,
@@ -92,11 +96,11 @@ pub(crate) struct KafkaEnumerator {
     retry_at: Option<Instant>,
 }
 
-impl KafkaEnumerator {
-    pub(crate) fn new(job: &Job, topic: &KafkaTopic) -> Self {
-        Self {
+impl SourceConnector for KafkaTopic {
+    fn open_enumerator(&self, job: &Job) -> Box<dyn SplitEnumerator> {
+        Box::new(KafkaEnumerator {
             job: job.name.clone(),
-            topic: topic.clone(),
+            topic: self.clone(),
             connection: None,
             warned_at: None,
             message_bytes: None,
@@ -111,20 +115,139 @@ impl KafkaEnumerator {
             watcher: TopicWatcher::default(),
             deferred: Vec::new(),
             retry_at: None,
+        })
+    }
+
+    fn open_reader(&self, job: &Job) -> Box<dyn RangeReader> {
+        Box::new(KafkaRangeReader::new(&job.name, self))
+    }
+
+    fn probe(&self) -> Option<ServiceProbe> {
+        Some(ServiceProbe::of_brokers(&self.cluster.brokers))
+    }
+}
+
+#[async_trait]
+impl SplitEnumerator for KafkaEnumerator {
+    /// Returns the input after `position`. While the cluster is unreachable, warns and returns an empty scan, so the
+    /// stream waits. The caller must plan a scan that it must commit, and give the resulting position to the next.
+    ///
+    /// # Errors
+    /// If the topic cannot be read, or no longer contains the next offsets.
+    async fn find_input(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+        _: &ProblemTracker,
+    ) -> Result<Scan, SourceError> {
+        match Box::pin(self.try_scan(position, limits)).await {
+            Err(SourceError::Kafka(fault)) if fault.transient => {
+                self.connection = None;
+                self.watcher.reset();
+                if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+                    warn!(
+                        topic = self.topic.topic,
+                        reason = fault.message,
+                        "Kafka is unavailable; the stream waits for its source"
+                    );
+                    self.warned_at = Some(Instant::now());
+                }
+                Ok(Scan { stall_reason: Some(fault.to_string()), ..Scan::default() })
+            }
+            result => {
+                self.warned_at = None;
+                result
+            }
         }
     }
 
-    /// Takes the end of the input from the position, where an earlier driver has put it.
-    pub(crate) fn keep_end(&mut self) {
-        self.end = InputEnd::Fixed;
+    async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
+        Box::pin(self.watcher.wait(&self.job, &self.topic, deadline)).await
     }
 
-    pub(crate) fn resume_epochs(&mut self, epochs: PartitionEpochs) {
-        self.epochs = epochs;
+    async fn check_availability(&mut self) -> Option<String> {
+        let error = self.fetch_offsets().await.err()?;
+        self.connection = None;
+        Some(error.to_string())
     }
 
+    fn resume(&mut self, extension: &RegisterExtension) {
+        self.epochs = extension.leader_epochs.latest().clone();
+        // An earlier driver has put the end of the input into the position.
+        if extension.end_offsets != EndOffsets::Open {
+            self.end = InputEnd::Fixed;
+        }
+    }
+
+    fn accept_scan(&mut self, extension: &mut RegisterExtension, has_plan: bool, problems: &ProblemTracker) {
+        extension.leader_epochs.plan(self.accept_findings(problems));
+        if !has_plan {
+            extension.leader_epochs.commit();
+        }
+    }
+
+    fn update_estimates(&mut self, messages: u64, absent: u64, bytes: u64) {
+        if let Some(average) = bytes.checked_div(messages) {
+            self.message_bytes = Some(average.max(1));
+        }
+        // A surveyed batch has no absent offsets, so only a survey can tell that the messages are dense again.
+        self.is_sparse |= messages + absent > messages * MAX_DENSE_OFFSETS;
+    }
+
+    fn report_deleted(&self, count: u64, problems: &ProblemTracker) {
+        report_gap(problems, &self.job, &format!("{count} planned offsets"));
+    }
+
+    async fn has_lost_input(
+        &mut self,
+        plan: &Plan,
+        has_failed: bool,
+        stalls: &StallTracker,
+    ) -> Result<bool, JoinError> {
+        Ok(Box::pin(self.is_truncated(plan, has_failed, stalls)).await)
+    }
+
+    /// Keeps where the plan's partitions start and end. The start of a new job is resolved only once, and the end
+    /// shows what is lost.
+    fn drop_plan(&self, plan: &Plan, register: &mut Register, extension: &mut RegisterExtension) {
+        for (name, after) in &plan.after {
+            let first_range = plan.slots.iter().flatten().find(|range| range.file == *name);
+            let offset = first_range.map_or(after.offset, |range| range.start);
+            let position = &mut register.committed.position;
+            let at = position.entry(name.clone()).or_insert(FilePosition { records: 0, ..after.clone() });
+
+            at.offset = offset;
+            at.size = after.size;
+            at.done = offset == after.size;
+        }
+
+        extension.leader_epochs.commit();
+        extension.end_offsets = extension.end_offsets.after_commit(false);
+    }
+
+    fn defer(&mut self, partitions: Vec<i32>, retry_at: Instant) {
+        self.retry_at = (!partitions.is_empty()).then_some(retry_at);
+        self.deferred = partitions;
+    }
+
+    fn mirror_position(&mut self, position: &Position) {
+        match (&self.mirror, &self.topic.mirror_group) {
+            (Some(mirror), _) => mirror.update(position),
+            (None, Some(group)) if !position.is_empty() => {
+                self.mirror = Some(GroupMirror::start(&self.job, &self.topic, group, position));
+            }
+            (None, _) => {}
+        }
+    }
+
+    fn mirror(&self) -> Option<&GroupMirror> {
+        self.mirror.as_ref()
+    }
+}
+
+impl KafkaEnumerator {
     /// Reports what the last scan skips, and returns the epochs of the position after it.
-    pub(crate) fn accept_scan(&mut self, problems: &ProblemTracker) -> &PartitionEpochs {
+    fn accept_findings(&mut self, problems: &ProblemTracker) -> &PartitionEpochs {
         let Some(findings) = self.findings.take() else { return &self.epochs };
         if !findings.gaps.is_empty() {
             report_gap(problems, &self.job, &findings.gaps.join(", "));
@@ -149,12 +272,7 @@ impl KafkaEnumerator {
 
     /// Returns whether the ranges of `plan` may name other messages by now. It waits for the brokers, unless the batch
     /// `has_failed`, because a commit of such ranges would repeat messages after the rewind.
-    pub(crate) async fn is_truncated(
-        &mut self,
-        plan: &Plan,
-        has_failed: bool,
-        stalls: &StallTracker,
-    ) -> bool {
+    async fn is_truncated(&mut self, plan: &Plan, has_failed: bool, stalls: &StallTracker) -> bool {
         let is_suspect =
             has_failed || self.findings.as_ref().is_some_and(|found| !found.truncations.is_empty());
         let is_fresh = self.verified_at.is_some_and(|at| at.elapsed() < EPOCH_VALIDITY);
@@ -185,78 +303,6 @@ impl KafkaEnumerator {
         self.verified_at = Some(started_at);
         let mut ranges = plan.slots.iter().flatten();
         Ok(ranges.any(|range| check.shared_ends.get(&range.file).is_some_and(|end| *end < range.end)))
-    }
-
-    /// Reads `partitions` after the others. If there are any, the first scan from `retry_at` on must be committed.
-    pub(crate) fn defer(&mut self, partitions: Vec<i32>, retry_at: Instant) {
-        self.retry_at = (!partitions.is_empty()).then_some(retry_at);
-        self.deferred = partitions;
-    }
-
-    /// Learns from a batch what offsets do not tell: how many of them are `absent`, and how large messages are.
-    pub(crate) fn update_estimates(&mut self, messages: u64, absent: u64, bytes: u64) {
-        if let Some(average) = bytes.checked_div(messages) {
-            self.message_bytes = Some(average.max(1));
-        }
-        // A surveyed batch has no absent offsets, so only a survey can tell that the messages are dense again.
-        self.is_sparse |= messages + absent > messages * MAX_DENSE_OFFSETS;
-    }
-
-    /// Hands a committed position to the job's mirror, if it has one. It does not wait.
-    pub(crate) fn mirror_position(&mut self, position: &Position) {
-        match (&self.mirror, &self.topic.mirror_group) {
-            (Some(mirror), _) => mirror.update(position),
-            (None, Some(group)) if !position.is_empty() => {
-                self.mirror = Some(GroupMirror::start(&self.job, &self.topic, group, position));
-            }
-            (None, _) => {}
-        }
-    }
-
-    pub(crate) fn mirror(&self) -> Option<&GroupMirror> {
-        self.mirror.as_ref()
-    }
-
-    /// Returns the input after `position`. While the cluster is unreachable, warns and returns an empty scan, so the
-    /// stream waits. The caller must plan a scan that it must commit, and give the resulting position to the next.
-    ///
-    /// # Errors
-    /// If the topic cannot be read, or no longer contains the next offsets.
-    pub(crate) async fn scan(
-        &mut self,
-        position: &Position,
-        limits: ScanLimits,
-    ) -> Result<Scan, SourceError> {
-        match Box::pin(self.try_scan(position, limits)).await {
-            Err(SourceError::Kafka(fault)) if fault.transient => {
-                self.connection = None;
-                self.watcher.reset();
-                if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
-                    warn!(
-                        topic = self.topic.topic,
-                        reason = fault.message,
-                        "Kafka is unavailable; the stream waits for its source"
-                    );
-                    self.warned_at = Some(Instant::now());
-                }
-                Ok(Scan { stall_reason: Some(fault.to_string()), ..Scan::default() })
-            }
-            result => {
-                self.warned_at = None;
-                result
-            }
-        }
-    }
-
-    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
-        self.watcher.wait(&self.job, &self.topic, deadline).await
-    }
-
-    /// Returns the error if the cluster is unreachable.
-    pub(crate) async fn check_availability(&mut self) -> Option<String> {
-        let error = self.fetch_offsets().await.err()?;
-        self.connection = None;
-        Some(error.to_string())
     }
 
     async fn try_scan(&mut self, position: &Position, limits: ScanLimits) -> Result<Scan, SourceError> {

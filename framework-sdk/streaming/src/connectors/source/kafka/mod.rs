@@ -36,10 +36,9 @@ mod truncation;
 mod watcher;
 
 pub(crate) use drift::MessageDrift;
-pub(crate) use enumerator::{KafkaEnumerator, report_gap};
 pub(crate) use message::{Message, MessageDecoder};
+pub(crate) use mirror::GroupMirror;
 pub(crate) use overtaking::find_overtaken_message;
-pub(crate) use reader::KafkaRangeReader;
 pub(crate) use sample::sample_messages;
 
 /// Maximum number of partitions that the driver searches or fetches at a time.

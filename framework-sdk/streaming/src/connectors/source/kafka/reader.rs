@@ -12,7 +12,7 @@ use super::parse_partition;
 use crate::connectors::kafka::{
     ClientRuntime, Connection, FetchError, KafkaFault, PartitionCursor, list_offsets,
 };
-use crate::connectors::source::SourceError;
+use crate::connectors::source::{FileHints, RangeReader, RawRecords, SourceError};
 use crate::language::job::{KafkaTopic, OnGap};
 use crate::storage::position::Range;
 
@@ -38,6 +38,20 @@ struct RangeFetcher {
     deleted: u64,
 }
 
+impl RangeReader for KafkaRangeReader {
+    fn read_next(&mut self, range: &Range, at: &mut u64, _: FileHints) -> Result<RawRecords, SourceError> {
+        self.read(range, at).map(RawRecords::Messages)
+    }
+
+    fn take_deleted(&mut self) -> u64 {
+        std::mem::take(&mut self.fetcher.deleted)
+    }
+
+    fn has_estimated_counts(&self) -> bool {
+        true
+    }
+}
+
 impl KafkaRangeReader {
     pub(crate) fn new(job: &str, topic: &KafkaTopic) -> Self {
         let fetcher = RangeFetcher {
@@ -48,11 +62,6 @@ impl KafkaRangeReader {
             deleted: 0,
         };
         Self { fetcher, runtime: None }
-    }
-
-    /// Returns the number of deleted offsets that were skipped since the last call.
-    pub(crate) fn take_deleted(&mut self) -> u64 {
-        std::mem::take(&mut self.fetcher.deleted)
     }
 
     /// Returns the next messages of `range` from offset `at`, and advances `at` past them. There may be none, because

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -17,11 +18,12 @@ use super::discovery::{WalListing, list_wals};
 use super::gaps::{BlockedWals, Diagnosis, GapSurvey, KnownGaps};
 use super::grace::GraceTimers;
 use super::order;
+use super::reader::WalRangeReader;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
 use super::watcher::WalWatcher;
 use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
-use crate::connectors::source::SourceError;
 use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
+use crate::connectors::source::{RangeReader, SourceConnector, SourceError, SplitEnumerator};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Position;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
@@ -61,29 +63,23 @@ pub(crate) struct WalEnumerator {
     skipped_loss: Option<String>,
 }
 
-impl WalEnumerator {
-    pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
-        Self {
-            job: job.clone(),
-            on_gap: receiver.on_gap,
-            copies: receiver.copies,
-            client: WalClient::of(job),
-            under_replicated: GraceTimers::default(),
-            missing: GraceTimers::default(),
-            healthy_since: None,
-            gaps: KnownGaps::default(),
-            is_stalled: false,
-            warned_at: None,
-            watcher: WalWatcher::default(),
-            skipped_loss: None,
-        }
+impl SourceConnector for Receiver {
+    fn open_enumerator(&self, job: &Job) -> Box<dyn SplitEnumerator> {
+        Box::new(WalEnumerator::new(job, self))
     }
 
+    fn open_reader(&self, job: &Job) -> Box<dyn RangeReader> {
+        Box::new(WalRangeReader::new(job, self))
+    }
+}
+
+#[async_trait]
+impl SplitEnumerator for WalEnumerator {
     /// Returns the input after `position` that reachable agents can provide.
     ///
     /// # Errors
     /// If acknowledged data is lost, or a WAL is corrupt.
-    pub(crate) async fn scan(
+    async fn find_input(
         &mut self,
         position: &Position,
         limits: ScanLimits,
@@ -173,12 +169,43 @@ impl WalEnumerator {
         })
     }
 
-    pub(crate) async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
+    async fn wait_for_input(&mut self, deadline: Instant) -> Wakeup {
         // No receiver signals a repair, or the end of a grace period.
         if self.is_stalled {
             return Wakeup::MayHaveInput;
         }
         self.watcher.wait(&self.client, deadline).await
+    }
+
+    /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
+    async fn check_availability(&mut self) -> Option<String> {
+        match list_wals(&self.client).await {
+            Ok(listing) => self.describe_outage(&listing),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    fn report_deleted(&self, count: u64, problems: &ProblemTracker) {
+        self.report_skipped(problems, &format!("{count} of a planned batch"));
+    }
+}
+
+impl WalEnumerator {
+    pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
+        Self {
+            job: job.clone(),
+            on_gap: receiver.on_gap,
+            copies: receiver.copies,
+            client: WalClient::of(job),
+            under_replicated: GraceTimers::default(),
+            missing: GraceTimers::default(),
+            healthy_since: None,
+            gaps: KnownGaps::default(),
+            is_stalled: false,
+            warned_at: None,
+            watcher: WalWatcher::default(),
+            skipped_loss: None,
+        }
     }
 
     /// Handles the WALs that no server has, or whose replicas end before data that an earlier scan saw. Returns whether
@@ -249,14 +276,6 @@ impl WalEnumerator {
             && self.job.uses_watermark()
             && roster.missing_disks().next().is_some()
             && roster.may_hold_all_copies(roster.missing_disks().chain(unreachable), self.copies)
-    }
-
-    /// Returns a message that names the unreachable agents, if they may hold up the job. Changes no disk.
-    pub(crate) async fn check_availability(&mut self) -> Option<String> {
-        match list_wals(&self.client).await {
-            Ok(listing) => self.describe_outage(&listing),
-            Err(error) => Some(error.to_string()),
-        }
     }
 
     fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {

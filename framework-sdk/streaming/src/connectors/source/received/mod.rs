@@ -35,11 +35,9 @@ mod reader;
 mod replication;
 mod watcher;
 
-pub(crate) use enumerator::WalEnumerator;
 #[cfg(test)]
 pub(crate) use enumerator::sequence_numbers;
 pub(crate) use keeper::ReplicaKeeper;
-pub(crate) use reader::WalRangeReader;
 
 const ENDED_PREFIX: &str = "ended/";
 const LOST_PREFIX: &str = "lost/";

@@ -9,8 +9,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
-use crate::connectors::source::SourceError;
 use crate::connectors::source::kafka::Message;
+use crate::connectors::source::{FileHints, RangeReader, RawRecords, SourceError};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Range;
 use crate::storage::wal::block::{WalLine, parse_lines};
@@ -33,14 +33,20 @@ pub(crate) struct WalRangeReader {
     lost_records: u64,
 }
 
+impl RangeReader for WalRangeReader {
+    fn read_next(&mut self, range: &Range, at: &mut u64, _: FileHints) -> Result<RawRecords, SourceError> {
+        *at = range.end;
+        self.read(range).map(RawRecords::Messages)
+    }
+
+    fn take_deleted(&mut self) -> u64 {
+        std::mem::take(&mut self.lost_records)
+    }
+}
+
 impl WalRangeReader {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
         Self { on_gap: receiver.on_gap, client: WalClient::of(job), lost_records: 0 }
-    }
-
-    /// Returns how many planned records it has skipped since the last call.
-    pub(crate) fn take_lost_records(&mut self) -> u64 {
-        std::mem::take(&mut self.lost_records)
     }
 
     /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.

@@ -170,6 +170,8 @@ pub(crate) enum SinkCapability {
     ParsesRows,
     /// A row replaces an earlier one with the same key.
     Upserts,
+    /// The target has limits on rows, against which the driver screens a batch before its commit.
+    RowLimits,
     /// The target may reject rows of a committed batch.
     LateRejections,
     /// Each batch creates a table in the target, which limits the rate of batches.

@@ -13,8 +13,10 @@ use super::small_batches::MAX_UNSTORED_TIME;
 use super::storage::RegisterWriter;
 use super::{BatchWork, EarlyResults, Engine, SlotExecutor, absences, blocking, drift, millis};
 use crate::connectors::source::{Scan, SourceError};
+use crate::language::job::SinkCapability;
 use crate::runtime::batch::local_times::{self, LocalHistory};
 use crate::runtime::batch::schedule::has_frequent_batches;
+use crate::runtime::batch::screen::screen_rows;
 use crate::runtime::batch::{self, BatchOutcome, SlotResult, SlotTask, backpressure};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::deduplication::Deduplication;
@@ -68,7 +70,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
         let mut register = batch::next_register(&self.register, outcome, next_plan)?;
         // Rows that the sink would reject are removed now, because committed output must be published in full.
-        self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
+        let screening =
+            screen_rows(&mut *self.publisher, &self.setup.job, self.setup.disk, &mut register, &self.stalls);
+        Box::pin(screening).await?;
         Box::pin(self.prepare_output(&mut register, &mut extension)).await?;
 
         register.unread_bytes = next_scan.unread_bytes;
@@ -141,12 +145,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             (results, merged, started.elapsed())
         };
 
-        let expects_output =
-            has_frequent_batches(&self.setup.job) && !self.register.committed.outputs.is_empty();
+        let expects_screening = self.setup.job.sink.has(SinkCapability::RowLimits)
+            && has_frequent_batches(&self.setup.job)
+            && !self.register.committed.outputs.is_empty();
         let publisher = &mut self.publisher;
         let preparing = async {
-            if expects_output {
-                publisher.prepare_screening(stalls).await;
+            if expects_screening {
+                stalls.begin(StallReason::Sink);
+                publisher.prefetch_limits().await;
+                stalls.set(StallReason::Sink, None);
             }
         };
 

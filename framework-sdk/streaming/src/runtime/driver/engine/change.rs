@@ -15,11 +15,11 @@ use tracing::{info, warn};
 use super::cut_digits::ROUNDED_TO_ZERO;
 use super::{Engine, SlotExecutor, blocking};
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::source::{SplitEnumerator, files};
+use crate::connectors::sink::open_publisher;
+use crate::connectors::source::{files, open_enumerator};
 use crate::language::job::signature::SOURCE_COLUMNS;
 use crate::language::job::{Conflict, FileFormat, Job, SinkCapability};
 use crate::runtime::driver::EngineError;
-use crate::runtime::driver::publisher::Publisher;
 use crate::storage::dead_letters::DeadLetterDirectory;
 use crate::storage::names;
 use crate::storage::probe::Probe;
@@ -72,8 +72,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let Resumption { job, signature, is_changed, .. } = resumption;
         if job.rules != self.setup.job.rules {
             self.sink = FileSink::new(&job, self.setup.disk);
-            self.publisher = Publisher::new(&job, &self.sink, self.setup.disk);
-            self.enumerator = SplitEnumerator::new(&job);
+            self.publisher = open_publisher(&job, &self.sink, self.setup.disk);
+            self.enumerator = open_enumerator(&job);
         }
 
         self.setup.job = Job { revisions: self.extension.revisions.clone(), ..job };
@@ -132,7 +132,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             Some(old) => old.restore_output(&old_job),
             None => old_job,
         };
-        let old_publisher = Publisher::new(&old_job, &self.sink, self.setup.disk);
+        let old_publisher = open_publisher(&old_job, &self.sink, self.setup.disk);
 
         let job = mem::replace(&mut self.setup.job, old_job);
         let publisher = mem::replace(&mut self.publisher, old_publisher);

@@ -9,12 +9,10 @@ use super::Engine;
 use crate::connectors::registry::{ChangeFindings, DOUBTFUL_NULL_REMEDY, describe_doubtful_nulls};
 use crate::connectors::sink::PublishRetry;
 use crate::connectors::sink::postgres::WAITING_RETRY_INTERVAL;
-use crate::connectors::source::SplitEnumerator;
 use crate::connectors::source::kafka::find_overtaken_message;
 use crate::language::job::signature::{OPERATORS, Signature};
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::driver::EngineError;
-use crate::runtime::driver::publisher::Publisher;
 use crate::storage::problems::ProblemKind;
 use crate::storage::register::RegisterExtension;
 
@@ -111,19 +109,18 @@ impl<S, X, P> Engine<S, X, P> {
 
     /// Acts on a mirror's condition after its last batch is published.
     pub(super) async fn review_mirror(&mut self) -> Result<(), EngineError> {
-        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
         let mut retry = PublishRetry::new(&self.stalls);
         let report = loop {
-            match sink.report_mirror(&self.register).await {
+            match self.publisher.report_mirror(&self.register).await {
                 Ok(report) => break report,
                 Err(error) => retry.back_off(error).await?,
             }
         };
         retry.finish();
+        let Some(report) = report else { return Ok(()) };
 
-        if let SplitEnumerator::Kafka(kafka) = &mut self.enumerator {
-            kafka.defer(report.waiting.keys().copied().collect(), Instant::now() + WAITING_RETRY_INTERVAL);
-        }
+        self.enumerator
+            .defer(report.waiting.keys().copied().collect(), Instant::now() + WAITING_RETRY_INTERVAL);
 
         let count: u64 = report.waiting.values().sum();
         let waiting =

@@ -6,7 +6,6 @@ use super::{Engine, MAX_ERROR_CHARS, absences, drift};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Job, OnLate};
 use crate::runtime::driver::EngineError;
-use crate::runtime::driver::publisher::Publisher;
 use crate::runtime::receiver;
 use crate::storage::register::{Register, RegisterExtension};
 
@@ -35,9 +34,7 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(describe_cut_digits(job, &extension.cut_columns));
         notes.extend(absences::describe(job, extension));
-        if let Publisher::Postgres(sink) = &self.publisher {
-            notes.extend(sink.note());
-        }
+        notes.extend(self.publisher.note());
         notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(receiver::describe_gone_agents(job));
         let last_rows: u64 = register.committed.outputs.iter().map(|file| file.rows).sum();

@@ -8,14 +8,14 @@ use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::text::format_count;
 
 use super::{Engine, SlotExecutor, blocking, millis};
+use crate::connectors::sink::files::publisher::{describe_later_files, publish_files};
 use crate::connectors::sink::files::rolling::{
     has_due_files, high_water, read_closed_files, repair_from_copies, update_copies,
 };
 use crate::connectors::sink::{PublishRetry, Refused};
-use crate::language::job::Job;
+use crate::language::job::{Job, SinkCapability};
 use crate::runtime::batch::{RollRequest, collect_rejected_rows};
 use crate::runtime::driver::EngineError;
-use crate::runtime::driver::publisher::{Publisher, describe_later_files, publish_files};
 use crate::storage::names::GENERATIONS_PER_RESTORE;
 use crate::storage::probe::Probe;
 use crate::storage::register::{Register, RegisterExtension, RegisterStore, Totals, WaitingOutput};
@@ -77,11 +77,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
 
     /// Adds the output columns that a pending change introduces to a table that the job may create. Safe to repeat.
     pub(super) async fn add_new_columns(&mut self) -> Result<(), EngineError> {
-        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
         let Some(old) = &self.extension.signature else { return Ok(()) };
 
         let mut retry = PublishRetry::new(&self.stalls);
-        while let Err(error) = sink.add_columns(&old.output).await {
+        while let Err(error) = self.publisher.add_columns(&old.output).await {
             retry.back_off(error).await?;
         }
         retry.finish();
@@ -200,16 +199,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     async fn count_rejected_rows(&mut self) -> Result<(), EngineError> {
-        let Publisher::Postgres(sink) = &mut self.publisher else { return Ok(()) };
         // A mirror can reject a change that has waited since an earlier batch.
         let has_rows = !self.register.committed.outputs.is_empty() || self.setup.job.upserts_changes();
-        if self.extension.rejections_counted || !has_rows {
+        let can_reject = self.setup.job.sink.has(SinkCapability::LateRejections);
+        if !can_reject || self.extension.rejections_counted || !has_rows {
             return Ok(());
         }
 
         let job = &self.setup.job;
         let rejected =
-            collect_rejected_rows(sink, job, self.setup.disk, &self.register, &self.stalls).await?;
+            collect_rejected_rows(&mut *self.publisher, job, self.setup.disk, &self.register, &self.stalls)
+                .await?;
         if rejected.count == 0 {
             return Ok(());
         }

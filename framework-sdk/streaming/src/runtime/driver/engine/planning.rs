@@ -135,7 +135,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let slots = self.count_slots(scan);
         let finite = self.setup.job.source.finite;
         let plan = plan_next(batch, scan, slots, finite, unix_time_ms().cast_signed());
-        self.accept_offsets(extension, plan.is_some());
+        self.enumerator.accept_scan(extension, plan.is_some(), self.stalls.problems());
         let Some(plan) = plan else {
             return Ok(None);
         };

@@ -3,9 +3,9 @@
 use tracing::{info, warn};
 
 use super::{Engine, SlotExecutor, blocking};
-use crate::connectors::sink::Refused;
 use crate::connectors::sink::files::rolling::repair_from_copies;
 use crate::connectors::sink::files::superseded::report_moved_files;
+use crate::connectors::sink::{PublishRetry, Refused};
 use crate::language::job::{Job, SinkCapability};
 use crate::runtime::driver::EngineError;
 use crate::storage::names::GENERATIONS_PER_RESTORE;
@@ -101,7 +101,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
         self.write_extended(self.register.clone(), self.extension.clone()).await?;
 
-        self.publisher.realign(&self.setup.job, self.setup.disk, &self.register, &self.stalls).await
+        let mut retry = PublishRetry::new(&self.stalls);
+        self.publisher.realign(&self.register, &mut retry).await?;
+        retry.finish();
+        Ok(())
     }
 }
 

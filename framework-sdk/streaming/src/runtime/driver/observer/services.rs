@@ -14,10 +14,9 @@ use tepui_proto::observation::{Cause, Recorder, Subject};
 use tepui_tls::resolver::{self, ResolveError};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tokio_postgres::config::Host;
 
-use crate::language::job::{Input, Job, SinkTarget};
-use crate::storage::StorageLocation;
+use crate::connectors::{ServiceProbe, sink, source};
+use crate::language::job::Job;
 use crate::storage::liveness::{TOLERATED_WAIT, check_within};
 use crate::storage::stall::{StallReason, StallTracker};
 
@@ -26,18 +25,6 @@ const PROBE_DELAY: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Errors that last this long may be meant for this host alone, as those of an allow list are.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
-const POSTGRES_PORT: u16 = 5432;
-
-#[derive(Debug, PartialEq, Eq)]
-enum ServiceProbe {
-    /// Any one of these addresses must accept a connection.
-    Connect(Vec<String>),
-    /// A write to this directory must return.
-    Write(PathBuf),
-    Read(PathBuf),
-    /// Only the errors of requests count.
-    Errors,
-}
 
 struct Service {
     /// The job file key that names it.
@@ -55,30 +42,14 @@ pub(crate) async fn observe_services(job: &Job, stalls: &StallTracker, recorder:
 }
 
 fn list_services(job: &Job) -> Vec<Service> {
-    let of_location = |location: StorageLocation, probe: fn(PathBuf) -> ServiceProbe| {
-        if location.is_directory() { probe(location.path) } else { ServiceProbe::Errors }
-    };
-    let of_brokers =
-        |list: &str| ServiceProbe::Connect(list.split(',').map(|broker| broker.trim().to_owned()).collect());
-
-    let sink = match &job.sink.target {
-        SinkTarget::Files => Some(of_location(job.staging_dir(), ServiceProbe::Write)),
-        SinkTarget::Postgres(table) => Some(probe_postgres(&table.server)),
-        SinkTarget::Webhook(webhook) => Some(probe_url(&webhook.url)),
-        SinkTarget::Kafka(target) => Some(of_brokers(&target.cluster.brokers)),
-        SinkTarget::Table(_) | SinkTarget::Stdout => None,
-    };
-    let source = match &job.source.input {
-        Input::Files(dir) => Some(of_location(dir.location(), ServiceProbe::Read)),
-        Input::Kafka(topic) => Some(of_brokers(&topic.cluster.brokers)),
-        Input::Generator(_) | Input::Received(_) => None,
-    };
+    let sink = sink::find_connector(job).probe(job);
+    let source = source::find_connector(job).probe();
 
     let mut services = Vec::new();
     services.extend(sink.map(|probe| Service { key: "sink", probe, reasons: &[StallReason::Sink] }));
     services.extend(source.map(|probe| Service { key: "source", probe, reasons: &[StallReason::Source] }));
     if !job.checkpoint.is_in_cluster() {
-        let probe = of_location(job.checkpoint.state_dir(), ServiceProbe::Write);
+        let probe = ServiceProbe::of_location(job.checkpoint.state_dir(), ServiceProbe::Write);
         services.push(Service { key: "checkpoint", probe, reasons: &[StallReason::Bucket] });
     }
 
@@ -87,33 +58,6 @@ fn list_services(job: &Job) -> Vec<Service> {
         service.reasons = &[StallReason::Source, StallReason::Checkpoint, StallReason::Sink];
     }
     services
-}
-
-fn probe_postgres(server: &tokio_postgres::Config) -> ServiceProbe {
-    let ports = server.get_ports();
-    let mut addresses = Vec::new();
-    for (index, host) in server.get_hosts().iter().enumerate() {
-        let Host::Tcp(name) = host else { return ServiceProbe::Errors };
-        let host = server.get_hostaddrs().get(index).map_or_else(|| name.clone(), ToString::to_string);
-        let port = ports.get(index).or(ports.first()).unwrap_or(&POSTGRES_PORT);
-        addresses.push(if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        });
-    }
-    if addresses.is_empty() { ServiceProbe::Errors } else { ServiceProbe::Connect(addresses) }
-}
-
-fn probe_url(url: &reqwest::Url) -> ServiceProbe {
-    let is_set =
-        |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
-    let may_use_proxy = is_set(&format!("{}_proxy", url.scheme())) || is_set("all_proxy");
-
-    match url.host_str().zip(url.port_or_known_default()) {
-        Some((host, port)) if !may_use_proxy => ServiceProbe::Connect(vec![format!("{host}:{port}")]),
-        _ => ServiceProbe::Errors,
-    }
 }
 
 impl Service {
@@ -225,7 +169,10 @@ mod tests {
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
 
-        let probe = probe_postgres(&format!("postgres://user:secret@{address}/db").parse().unwrap());
+        let sink = format!("kind = 'postgres'\ntable = 't'\nurl = 'postgres://user:secret@{address}/db'");
+        let job =
+            Job::from_toml_str(&format!("name = 'a'\nsource.kind = 'generator'\n[sink]\n{sink}")).unwrap();
+        let probe = list_services(&job).remove(0).probe;
         assert_eq!(probe, ServiceProbe::Connect(vec![address]));
 
         let service = Service { key: "sink", probe, reasons: &[StallReason::Sink] };

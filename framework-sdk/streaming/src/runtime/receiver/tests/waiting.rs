@@ -8,13 +8,13 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
-use crate::connectors::source::{ScanLimits, SplitEnumerator, Wakeup};
+use crate::connectors::source::{ScanLimits, SplitEnumerator, Wakeup, open_enumerator};
 use crate::runtime::receiver::wal_server::LIMITS;
 use crate::storage::position::Position;
 use crate::storage::stall::StallTracker;
 
 /// Returns the number of records in all WALs.
-async fn scan(enumerator: &mut SplitEnumerator) -> usize {
+async fn scan(enumerator: &mut Box<dyn SplitEnumerator>) -> usize {
     let limits = ScanLimits { records: 100, bytes: 1 << 20 };
     let scan = Box::pin(enumerator.scan(&Position::new(), limits, &StallTracker::default())).await.unwrap();
     scan.chunks.iter().map(|chunk| chunk.ends.len()).sum()
@@ -28,7 +28,7 @@ async fn a_wait_ends_for_new_records_and_for_a_dead_receiver_only() {
         fixture.send_record(agent, 0).await;
     }
 
-    let mut enumerator = SplitEnumerator::new(&fixture.load_job());
+    let mut enumerator = open_enumerator(&fixture.load_job());
     for (count, agent) in (3..).zip(["a1", "a3", "a1"]) {
         assert_eq!(scan(&mut enumerator).await, count);
         let soon = Instant::now() + Duration::from_millis(20);
@@ -52,7 +52,7 @@ async fn the_server_of_a_release_is_polled() {
     EndpointFiles::of(&fixture.job).unwrap().write(&endpoint, Disk::VOLATILE).unwrap();
 
     let polling = async {
-        let mut enumerator = SplitEnumerator::new(&fixture.job);
+        let mut enumerator = open_enumerator(&fixture.job);
         assert_eq!(scan(&mut enumerator).await, 0);
         assert_eq!(enumerator.wait_for_input(Instant::now() + TIMEOUT).await, Wakeup::MayHaveInput);
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use toml::Value;
 
-use crate::connectors::source::{RangeReader, RawRecords};
+use crate::connectors::source::{FileHints, RawRecords, open_reader};
 use crate::language::job::{Job, edit};
 use crate::language::time::{format_rfc3339_ms, parse_rfc3339_ms};
 use crate::storage::position::Range;
@@ -62,7 +62,8 @@ async fn run_query(name: &str) -> (Vec<Event>, Vec<String>) {
     ];
     let (job, lines) = run_example(&format!("nexmark/{name}.toml"), &changes).await;
     let range = Range { file: "generator".into(), start: 0, end: EVENTS, records: EVENTS, crc: 0 };
-    let RawRecords::Lines(read) = RangeReader::new(&job).read(&range, None, None, &mut 0).unwrap() else {
+    let RawRecords::Lines(read) = open_reader(&job).read_next(&range, &mut 0, FileHints::default()).unwrap()
+    else {
         panic!("expected lines")
     };
     let events = String::from_utf8(read.data).unwrap().lines().map(parse_event).collect();

@@ -31,6 +31,7 @@ impl SinkSpec for KafkaTarget {
                 SinkCapability::CommitMarker,
                 SinkCapability::SmallBatches,
                 SinkCapability::ParsesRows,
+                SinkCapability::RowLimits,
             ],
         }
     }

@@ -9,6 +9,7 @@ use krafka::testing::{ApiKey, Control, FakeBroker};
 use tokio::time::timeout;
 
 use super::*;
+use crate::connectors::source::{FileHints, open_reader};
 use crate::runtime::driver::{Point, Probe, Stopped};
 use crate::storage::register::Register;
 use crate::tools::local::published_files;
@@ -299,14 +300,14 @@ fn a_read_continues_after_the_runtime_of_its_process_has_ended() {
          source = {{ kind = 'kafka', brokers = '{}', topic = 'in', columns = [{{ name = 'n' }}] }}",
         job.broker.bootstrap_servers()
     );
-    let mut reader = crate::connectors::source::RangeReader::new(&Job::from_toml_str(&text).unwrap());
+    let mut reader = open_reader(&Job::from_toml_str(&text).unwrap());
     let range =
         crate::storage::position::Range { file: "in-0".to_owned(), start: 0, end: 2, records: 2, crc: 0 };
 
     let ended = runtime().handle().clone();
     let _context = ended.enter();
     let mut at = 0;
-    reader.read(&range, None, None, &mut at).unwrap();
+    reader.read_next(&range, &mut at, FileHints::default()).unwrap();
     assert_eq!(at, 2);
 }
 
