@@ -38,7 +38,7 @@ const MAY_RENAME: [&str; 18] = [
     "membership/rejoin.rs",
     // Files that arrive in pieces, and are verified or locked before they get their name.
     "raft/backup.rs",
-    "wal/store.rs",
+    "wal/store/copy.rs",
     "raft-store/src/snapshot/mod.rs",
     "artifacts/disk.rs",
     "checkpoints/disk.rs",
