@@ -2,6 +2,7 @@
 
 mod client_certificate;
 mod fetch;
+pub(crate) mod internal;
 mod oauth;
 mod runtime;
 mod tunnel;

@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use krafka::__private::kafka_metadata;
-use krafka::__private::protocol::{
-    AbortedTransaction, ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest,
-    RecordBatch, RecordBatchHeader,
-};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{ConsumerRecord, Kafka, ProtocolErrorKind, TimestampType};
 
 use super::KafkaFault;
+use super::internal::{
+    AbortedTransaction, ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest,
+    RecordBatch, RecordBatchHeader, kafka_metadata,
+};
 use crate::connectors::source::kafka::Message;
 
 /// Brokers return the first batch even if it is larger.
@@ -297,13 +296,12 @@ pub fn read_record_batches(
 
 #[cfg(test)]
 mod tests {
-    use krafka::__private::protocol::Record;
-    use krafka::__private::util::crc32c;
     use krafka::Compression;
     use krafka::testing::FakeBroker;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::connectors::kafka::internal::{Record, crc32c};
 
     /// Returns a batch that spans ten offsets, of which compaction has left those at `deltas`.
     fn batch(base_offset: i64, deltas: &[i32]) -> RecordBatch {

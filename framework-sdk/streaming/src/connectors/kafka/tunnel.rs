@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use krafka::__private::tls::connect_tls;
 use krafka::ProxyConfig;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use socket2::{SockRef, TcpKeepalive};
@@ -35,6 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::client_certificate::{ClientCertificate, find_refusal};
+use super::internal::connect_tls;
 use super::{CONNECT_TIMEOUT, KafkaFault};
 use crate::language::job::KafkaCluster;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krafka::__private::protocol::{Record, RecordBatch};
 use krafka::Compression;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::connectors::kafka::internal::{Record, RecordBatch};
 use crate::connectors::registry::AvroEncoder;
 use crate::language::job::{KafkaCompression, KafkaTarget};
 

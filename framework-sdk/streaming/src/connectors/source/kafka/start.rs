@@ -3,10 +3,6 @@
 use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
-use krafka::__private::kafka_metadata;
-use krafka::__private::protocol::{
-    ApiKey, ListOffsetsRequest, ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse,
-};
 use krafka::Kafka;
 use krafka::admin::{DescribeConsumerGroupsOptions, ListConsumerGroupOffsetsOptions, TopicPartition};
 use krafka::error::KrafkaError;
@@ -14,6 +10,10 @@ use krafka::error::KrafkaError;
 use super::MAX_CONCURRENT_PARTITIONS;
 use super::offsets::{PartitionOffsets, TopicOffsets};
 use crate::connectors::kafka::KafkaFault;
+use crate::connectors::kafka::internal::{
+    ApiKey, ListOffsetsRequest, ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse,
+    kafka_metadata,
+};
 use crate::language::job::{Begin, KafkaTopic, OnGap, StartPoint};
 use crate::language::time::format_rfc3339_ms;
 

@@ -6,10 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use krafka::__private::kafka_metadata;
-use krafka::__private::protocol::{
-    ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest,
-};
 use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{BrokerId, Kafka};
 use tokio::task::JoinSet;
@@ -18,6 +14,9 @@ use tracing::debug;
 
 use super::offsets::TopicOffsets;
 use super::start::Offsets;
+use crate::connectors::kafka::internal::{
+    ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest, kafka_metadata,
+};
 use crate::connectors::kafka::{Connection, KafkaFault};
 use crate::connectors::source::Wakeup;
 use crate::language::job::KafkaTopic;

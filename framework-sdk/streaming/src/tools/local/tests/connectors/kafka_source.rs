@@ -210,13 +210,13 @@ async fn a_plan_holds_on_a_replica_that_is_less_compacted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_share_an_offset_are_read_once() {
-    use krafka::__private::protocol;
+    use crate::connectors::kafka::internal;
 
     let job = TopicJob::new(1).await;
-    let mut batch = protocol::RecordBatch::new();
+    let mut batch = internal::RecordBatch::new();
     batch.last_offset_delta = 4;
     for n in 0..5 {
-        batch.add_record(protocol::Record::new(None, Some(json!({ "n": n }).to_string().into())));
+        batch.add_record(internal::Record::new(None, Some(json!({ "n": n }).to_string().into())));
     }
     job.broker.with_state(|state| {
         state.topics.get_mut("in").unwrap().partitions[0].log.push(batch.encode().unwrap());
