@@ -55,6 +55,14 @@ impl fmt::Display for MasterState {
     }
 }
 
+/// The file `endpoint.json` in a work directory, through which other processes find its running master.
+#[derive(Serialize, Deserialize)]
+pub struct MasterEndpoint {
+    pub api: String,
+    pub peer: String,
+    pub pid: u32,
+}
+
 /// A link to an object of the cluster. The masters also store it, in their timelines.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ObjectRef {

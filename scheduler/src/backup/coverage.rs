@@ -1,6 +1,7 @@
 //! Coverage of a backup: the data that its registry refers to, and that the masters do not keep.
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tepui_proto::stream_status::REGISTER_KEY;
 use tepui_proto::text::escape_control;
 use tepui_scheduler_core::Registry;
@@ -17,17 +18,43 @@ pub(crate) struct Coverage {
     pub(crate) not_covered: Vec<String>,
 }
 
+/// The part of a stream's register that says where its data is.
+#[derive(Deserialize)]
+pub(super) struct StreamData {
+    finished: bool,
+    source_kind: Option<String>,
+    #[serde(default)]
+    paths: StreamPaths,
+    waiting_output: Option<WaitingOutput>,
+}
+
+#[derive(Default, Deserialize)]
+struct StreamPaths {
+    #[serde(rename = "checkpoint.path")]
+    checkpoint: Option<String>,
+    #[serde(rename = "source.path")]
+    source: Option<String>,
+    #[serde(rename = "sink.path")]
+    sink: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WaitingOutput {
+    rows: u64,
+    closed: Option<IgnoredAny>,
+    is_copied: bool,
+}
+
 impl Coverage {
     pub(crate) fn assess(registry: &Registry) -> Self {
         let mut coverage = Self::default();
         for name in registry.drivers.keys() {
             let Some(register) = registry.register(name, REGISTER_KEY) else { continue };
             let has_store = registry.register(name, tepui_checkpoints::REGISTER_KEY).is_some();
-            coverage.add_stream(
-                name,
-                &serde_json::from_slice(&register.value).unwrap_or_default(),
-                has_store,
-            );
+            if let Ok(stream) = serde_json::from_slice(&register.value) {
+                coverage.add_stream(name, stream, has_store);
+            }
         }
 
         let volumes =
@@ -39,22 +66,21 @@ impl Coverage {
         coverage
     }
 
-    pub(super) fn add_stream(&mut self, name: &str, register: &Value, has_store: bool) {
-        if register["finished"] != false {
+    pub(super) fn add_stream(&mut self, name: &str, stream: StreamData, has_store: bool) {
+        if stream.finished {
             return;
         }
 
-        let path = |key: &str| register["paths"][key].as_str().map(escape_control);
-        let is_in_cluster = path("checkpoint.path").map_or(has_store, |path| path.starts_with("cluster://"));
-        let waiting = &register["waiting_output"];
-        let needs_copies = waiting["rows"].as_u64() > Some(0) || !waiting["closed"].is_null();
+        let is_in_cluster = stream.paths.checkpoint.map_or(has_store, |path| path.starts_with("cluster://"));
+        let waiting = stream.waiting_output.unwrap_or_default();
+        let needs_copies = waiting.rows > 0 || waiting.closed.is_some();
         if !is_in_cluster {
             self.external_checkpoints += 1;
             self.warnings.push(format!(
                 "stream {name} may not resume from this backup once it has run on, because its `checkpoint.path` is \
                  not included; use `tepui stream savepoint`, or move the checkpoint into the cluster"
             ));
-        } else if needs_copies && waiting["is_copied"] != true {
+        } else if needs_copies && !waiting.is_copied {
             self.warnings.push(format!(
                 "stream {name} cannot resume from this backup once it has closed its next file, because its waiting \
                  rows have no copy in the cluster; use `tepui stream savepoint`. Only an endless job with a current \
@@ -62,12 +88,13 @@ impl Coverage {
             ));
         }
 
-        if register["source_kind"] == "receivers" {
+        if stream.source_kind.as_deref() == Some("receivers") {
             self.not_covered
                 .push(format!("the records that stream {name} has received and not yet committed"));
         }
-        for key in ["source.path", "sink.path"] {
-            self.not_covered.extend(path(key).map(|path| format!("{path}, the `{key}` of stream {name}")));
+        for (key, path) in [("source.path", stream.paths.source), ("sink.path", stream.paths.sink)] {
+            let path = path.as_deref().map(escape_control);
+            self.not_covered.extend(path.map(|path| format!("{path}, the `{key}` of stream {name}")));
         }
     }
 }

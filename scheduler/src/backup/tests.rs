@@ -148,7 +148,7 @@ fn a_backup_warns_of_each_stream_that_may_not_resume() {
         let paths = json!({ "checkpoint.path": checkpoint, "sink.path": "/out" });
         let register = json!({ "finished": false, "source_kind": "receivers", "paths": paths, "waiting_output": waiting });
         let mut coverage = Coverage::default();
-        coverage.add_stream("a", &register, true);
+        coverage.add_stream("a", serde_json::from_value(register.clone()).unwrap(), true);
 
         assert_eq!(coverage.warnings.is_empty(), warning.is_none(), "{register}");
         assert!(coverage.warnings.concat().contains(warning.unwrap_or_default()), "{register}");

@@ -13,7 +13,7 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
 use hyper::http::request::{Builder, Parts};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tepui_http::HttpError;
 use tepui_proto::ids::AgentId;
 use tepui_proto::legacy_text;
@@ -77,14 +77,14 @@ pub(crate) async fn send_to_agent(
 ///
 /// # Errors
 /// The leader's error; 503 if the request had no effect; 504 if that is unknown.
-pub(crate) async fn send_to_leader(
+pub(crate) async fn send_to_leader<T: DeserializeOwned>(
     app: &App,
     caller: &Caller,
     leader: &str,
     head: &Parts,
     body: Bytes,
     limit: Duration,
-) -> Result<Value, HttpError> {
+) -> Result<T, HttpError> {
     let exchange = async {
         let (head, body) =
             forward::send(app, caller, leader, head, body, CallKind::Prompt).await?.into_parts();

@@ -15,7 +15,7 @@ use super::detect::is_failure;
 use super::history::Event;
 use super::jobs::{JobLists, with_drivers};
 use super::masters::Election;
-use super::object::{ObjectRef, Right, Subject, find_driver};
+use super::object::{Right, Subject, agent_ref, find_driver};
 use super::problem::Severity::{Info, Warning};
 
 pub(super) const LEADER_ELECTED: &str = "leader_elected";
@@ -165,7 +165,7 @@ fn compare_driver(
         if known.is_none() {
             let agent = attempt.agent_id.as_ref().and_then(|id| registry.agents.get(id.value()));
             let mut subject = subject.clone();
-            subject.related.extend(agent.map(|agent| ObjectRef::agent(agent)));
+            subject.related.extend(agent.map(|agent| agent_ref(agent)));
             let host = subject.related.first().map_or("a removed agent", |agent| &agent.name);
             let predicate = format!("started generation {generation} on {host}");
             events

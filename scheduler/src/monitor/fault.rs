@@ -3,7 +3,7 @@
 use tepui_proto::observation::Cause as FaultCause;
 use tepui_scheduler_core::Registry;
 
-use super::object::{ObjectRef, shorten};
+use super::object::{agent_ref, shorten};
 use super::problem::Cause;
 
 pub(super) const DOCTOR_COMMAND: &str = "tepui doctor --cluster";
@@ -39,7 +39,7 @@ impl HostFault {
 }
 
 pub(super) fn name_agent(registry: &Registry, id: &str) -> String {
-    registry.agents.get(id).map_or_else(|| shorten(id), |agent| ObjectRef::agent(agent).name)
+    registry.agents.get(id).map_or_else(|| shorten(id), |agent| agent_ref(agent).name)
 }
 
 /// Returns what a host has, such as `a blocked port`.

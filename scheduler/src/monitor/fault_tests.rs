@@ -178,7 +178,7 @@ fn each_verdict_names_its_host_and_all_views_agree_on_a_stall() {
         assert_eq!(summarize(&detect::find_problems(Inputs { local, ..inputs(&registry, 0) })), expected);
 
         let row = streams::render_row(&registry, local, &registry.drivers["s"], 0);
-        let views = [row["state"] == "stalled", is_stalled(&registry, local, "s")];
+        let views = [row.state == "stalled", is_stalled(&registry, local, "s")];
         assert_eq!(views, [expected.starts_with("stream_stalled"); 2]);
     }
 }

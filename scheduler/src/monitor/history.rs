@@ -8,10 +8,11 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
 use tepui_std_ext::fs::{AtomicWrite, Durability};
+use tepui_views::Page;
+use tepui_views::cluster::{Capacity, EventPage, EventRow};
 
 use super::object::{ObjectFilter, Right, Subject, abridge};
 use super::problem::Severity;
@@ -175,7 +176,7 @@ impl History {
         &self,
         query: &EventQuery<'_>,
         is_visible: &dyn Fn(&Subject) -> bool,
-    ) -> Result<Value, String> {
+    ) -> Result<EventPage, String> {
         let after = query.after.map(str::parse::<u64>).transpose();
         let after = after.or(Err("'after' must be the cursor of an earlier response"))?;
         let severity = match query.severity {
@@ -209,15 +210,18 @@ impl History {
             _ => self.last_id().max(after.unwrap_or(0)),
         };
 
-        let items = selected.iter().skip(offset).take(query.limit).map(|event| {
-            json!({
-                "at_ms": event.at_ms, "type": event.kind, "severity": event.severity, "object": event.subject.object,
-                "related": event.subject.related, "message": event.message, "duration_ms": event.duration_ms,
-            })
+        let items = selected.iter().skip(offset).take(query.limit).map(|event| EventRow {
+            at_ms: event.at_ms,
+            r#type: event.kind.clone(),
+            severity: event.severity,
+            object: event.subject.object.clone(),
+            related: event.subject.related.clone(),
+            message: event.message.clone(),
+            duration_ms: event.duration_ms,
         });
-        let items = Value::from_iter(items);
+        let page = Page { items: items.collect(), total: selected.len() };
         let missed = after.is_some_and(|after| after < self.dropped_id);
-        Ok(json!({ "items": items, "total": selected.len(), "cursor": cursor.to_string(), "missed": missed }))
+        Ok(EventPage { page, cursor: cursor.to_string(), missed })
     }
 
     pub(super) fn sample_capacity(&mut self, registry: &Registry, now_ms: u64) {
@@ -241,12 +245,12 @@ impl History {
         self.is_dirty = true;
     }
 
-    pub(super) fn render_capacity(&self) -> Value {
+    pub(super) fn render_capacity(&self) -> Vec<Capacity> {
         let named = |[cpus, mem, disk, gpus]: [f64; 4]| Scalars { cpus, mem, disk, gpus };
-        Value::from_iter(self.samples.iter().map(|sample| {
+        Vec::from_iter(self.samples.iter().map(|sample| {
             let total = named(sample.total);
             let allocated = named(sample.allocated);
-            json!({ "at_ms": sample.at_ms, "total": total, "allocated": allocated, "tasks": sample.tasks })
+            Capacity { at_ms: sample.at_ms, total, allocated, tasks: sample.tasks }
         }))
     }
 }

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
 use tepui_proto::observation::Cause as FaultCause;
 use tepui_raft_store::{self as raft, Fault, Health, MemberHealth, Status};
 use tepui_std_ext::duration::DurationStyle;
+use tepui_views::cluster::{MasterRow, MasterState};
 
 use super::api_ports::ApiPorts;
 use super::fault::{self, HostFault};
@@ -19,38 +19,13 @@ const MAX_LAG_ENTRIES: u64 = 500;
 const MAX_REPLICATION_STALL: Duration = Duration::from_secs(3);
 const STATUS_COMMAND: &str = "tepui raft status";
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum MemberState {
-    Leader,
-    Standby,
-    Learner,
-    Lagging,
-    Impaired,
-    /// Programs know both as `down`.
-    #[serde(rename = "down")]
-    Unreachable,
-    Down,
-    Unknown,
-}
-
-#[derive(Serialize)]
-pub(super) struct MasterRow {
-    node_id: u64,
-    api: String,
-    voter: bool,
-    state: MemberState,
-    /// Whether it is silent, but may be running.
-    unreachable: bool,
-    matched_index: Option<u64>,
-    lag: Option<u64>,
-    heard_ms_ago: Option<u64>,
-    #[serde(skip)]
+pub(super) struct Member {
+    pub(super) view: MasterRow,
     health: MemberHealth,
 }
 
 /// Lists the members. Only the leader knows how far the others have replicated.
-pub(super) fn list(status: &Status, health: &Health, leader: Option<u64>) -> Vec<MasterRow> {
+pub(super) fn list(status: &Status, health: &Health, leader: Option<u64>) -> Vec<Member> {
     let rows = status.members.iter().map(|(&node_id, (peer, voter))| {
         let matched_index = status.replication.get(&node_id).copied().flatten();
         let lag = status.replication.get(&node_id).and(status.committed_index);
@@ -61,29 +36,28 @@ pub(super) fn list(status: &Status, health: &Health, leader: Option<u64>) -> Vec
         let is_behind = lag > Some(MAX_LAG_ENTRIES) || health.replication_stall >= MAX_REPLICATION_STALL;
 
         let state = match health.fault {
-            _ if leader == Some(node_id) => MemberState::Leader,
-            _ if find_impairment(&health).is_some() => MemberState::Impaired,
-            Some(Fault::Stopped) => MemberState::Down,
-            Some(Fault::Silent | Fault::Rejected) => MemberState::Unreachable,
-            _ if is_silent && !(health.responds && is_behind) => MemberState::Unreachable,
-            _ if node_id != status.node_id && leader != Some(status.node_id) => MemberState::Unknown,
-            _ if is_behind => MemberState::Lagging,
-            _ if *voter => MemberState::Standby,
-            _ => MemberState::Learner,
+            _ if leader == Some(node_id) => MasterState::Leader,
+            _ if find_impairment(&health).is_some() => MasterState::Impaired,
+            Some(Fault::Stopped | Fault::Silent | Fault::Rejected) => MasterState::Down,
+            _ if is_silent && !(health.responds && is_behind) => MasterState::Down,
+            _ if node_id != status.node_id && leader != Some(status.node_id) => MasterState::Unknown,
+            _ if is_behind => MasterState::Lagging,
+            _ if *voter => MasterState::Standby,
+            _ => MasterState::Learner,
         };
 
         let heard_ms_ago = status.heard.get(&node_id).map(|age| age.as_millis() as u64);
-        MasterRow {
+        let view = MasterRow {
             node_id,
             api: peer.api_addr.clone(),
             voter: *voter,
+            unreachable: state == MasterState::Down && health.fault != Some(Fault::Stopped),
             state,
-            unreachable: state == MemberState::Unreachable,
             matched_index,
             lag,
             heard_ms_ago,
-            health,
-        }
+        };
+        Member { view, health }
     });
     rows.collect()
 }
@@ -101,18 +75,17 @@ fn find_impairment(health: &MemberHealth) -> Option<(Fault, FaultCause)> {
     Some((fault, cause))
 }
 
-pub(super) fn check(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
-    use MemberState::{Down, Impaired, Lagging, Unreachable};
+pub(super) fn check(rows: &[Member], now_ms: u64) -> Vec<Problem> {
+    use MasterState::{Down, Impaired, Lagging};
 
-    let voters = rows.iter().filter(|row| row.voter).count();
-    let up =
-        rows.iter().filter(|row| row.voter && !matches!(row.state, Down | Unreachable | Impaired)).count();
+    let voters = rows.iter().filter(|row| row.view.voter).count();
+    let up = rows.iter().filter(|row| row.view.voter && !matches!(row.view.state, Down | Impaired)).count();
     let risk = if up == voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
     let tally = format!("{up} of {voters} masters are up{risk}");
 
-    let problems = rows.iter().filter_map(|row| match (find_impairment(&row.health), row.state) {
+    let problems = rows.iter().filter_map(|row| match (find_impairment(&row.health), &row.view.state) {
         (Some((fault, cause)), _) => Some(row.describe_impairment(rows, fault, cause, &tally, now_ms)),
-        (None, Down | Unreachable) => Some(row.describe_silence(&tally, now_ms)),
+        (None, Down) => Some(row.describe_silence(&tally, now_ms)),
         (None, Lagging) => Some(row.describe_lag()),
         _ => None,
     });
@@ -120,18 +93,19 @@ pub(super) fn check(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
 }
 
 /// Reports a leader that has no majority without the standbys whose disks have stalled.
-pub(super) fn check_commits(rows: &[MasterRow]) -> Option<Problem> {
-    use MemberState::{Down, Impaired, Leader, Unreachable};
+pub(super) fn check_commits(rows: &[Member]) -> Option<Problem> {
+    use MasterState::{Down, Impaired, Leader};
 
-    let voters: Vec<_> = rows.iter().filter(|row| row.voter).collect();
-    let absent = voters.iter().filter(|row| matches!(row.state, Down | Unreachable)).count();
-    let stalled =
-        voters.iter().filter(|row| row.state == Impaired && row.health.fault == Some(Fault::DiskStalled));
-    let stalled: Vec<_> = stalled.map(|row| row.api.as_str()).collect();
+    let voters: Vec<_> = rows.iter().filter(|row| row.view.voter).collect();
+    let absent = voters.iter().filter(|row| matches!(row.view.state, Down)).count();
+    let stalled = voters
+        .iter()
+        .filter(|row| row.view.state == Impaired && row.health.fault == Some(Fault::DiskStalled));
+    let stalled: Vec<_> = stalled.map(|row| row.view.api.as_str()).collect();
 
     let first = stalled.first()?;
     let has_majority = (absent + stalled.len()) * 2 < voters.len();
-    if has_majority || voters.iter().all(|row| row.state != Leader) {
+    if has_majority || voters.iter().all(|row| row.view.state != Leader) {
         return None;
     }
 
@@ -157,16 +131,16 @@ pub(super) fn attribute_stalls(problems: &mut [Problem], commit_stall: &Problem)
 }
 
 /// Marks the standbys whose API port is closed, which Raft's probes do not notice.
-pub(super) fn mark_closed_ports(rows: &mut [MasterRow], ports: &ApiPorts) {
+pub(super) fn mark_closed_ports(rows: &mut [Member], ports: &ApiPorts) {
     for row in rows {
-        if row.state == MemberState::Standby && ports.is_closed(row.node_id) {
-            row.state = MemberState::Impaired;
+        if row.view.state == MasterState::Standby && ports.is_closed(row.view.node_id) {
+            row.view.state = MasterState::Impaired;
         }
     }
 }
 
 /// Reports the disks that only the probes show to be full or slow, such as a separate one for checkpoints.
-pub(super) fn check_other_disks(rows: &[MasterRow], known: &[Problem]) -> Vec<Problem> {
+pub(super) fn check_other_disks(rows: &[Member], known: &[Problem]) -> Vec<Problem> {
     let problems = rows.iter().filter_map(|row| {
         let fault = row.health.fault.filter(|fault| matches!(fault, Fault::DiskFull | Fault::DiskSlow))?;
         let remedy =
@@ -174,16 +148,16 @@ pub(super) fn check_other_disks(rows: &[MasterRow], known: &[Problem]) -> Vec<Pr
         let cause = Cause::new(&fault.to_string(), remedy, STATUS_COMMAND);
         let problem = Problem::new(
             problem::MASTER_DISK,
-            Subject::master(row.node_id),
+            Subject::master(row.view.node_id),
             "has a slow or full disk",
             cause,
         );
-        Some(problem.caused_by(HostFault::at_address(&row.api, Some(FaultCause::Disk))))
+        Some(problem.caused_by(HostFault::at_address(&row.view.api, Some(FaultCause::Disk))))
     });
     problems.filter(|problem| known.iter().all(|other| other.key != problem.key)).collect()
 }
 
-impl MasterRow {
+impl Member {
     fn describe_impairment(
         &self,
         rows: &[Self],
@@ -196,8 +170,8 @@ impl MasterRow {
         let kind = if cause == FaultCause::Disk { problem::MASTER_DISK } else { problem::MASTER_IMPAIRED };
 
         // Either end of a single broken link may be at fault.
-        let other_ends = rows.iter().filter(|other| other.health.unreachable.contains(&self.node_id));
-        let other_ends: Vec<_> = other_ends.map(|other| other.api.as_str()).collect();
+        let other_ends = rows.iter().filter(|other| other.health.unreachable.contains(&self.view.node_id));
+        let other_ends: Vec<_> = other_ends.map(|other| other.view.api.as_str()).collect();
         let why = if fault == Fault::Partitioned && !other_ends.is_empty() {
             format!("its link to {} is down", other_ends.join(" and "))
         } else if fault == Fault::Unresolved && self.health.unreachable.len() > 1 {
@@ -213,9 +187,9 @@ impl MasterRow {
             advice.remedy += " Then start the master again.";
         }
 
-        let predicate = format!("({}) has {}", self.api, fault::describe(cause));
-        Problem::new(kind, Subject::master(self.node_id), &predicate, advice)
-            .caused_by(HostFault::at_address(&self.api, Some(cause)))
+        let predicate = format!("({}) has {}", self.view.api, fault::describe(cause));
+        Problem::new(kind, Subject::master(self.view.node_id), &predicate, advice)
+            .caused_by(HostFault::at_address(&self.view.api, Some(cause)))
             .since(now_ms.saturating_sub(self.health.fault_age.as_millis() as u64))
     }
 
@@ -235,7 +209,7 @@ impl MasterRow {
             ),
         };
 
-        let silence_ms = self.heard_ms_ago.unwrap_or(self.health.fault_age.as_millis() as u64);
+        let silence_ms = self.view.heard_ms_ago.unwrap_or(self.health.fault_age.as_millis() as u64);
         let why = match silence_ms {
             0 => format!("it does not respond. {tally}"),
             _ => format!(
@@ -247,16 +221,16 @@ impl MasterRow {
         let cause = Cause::new(&why, remedy, STATUS_COMMAND);
         Problem::new(
             problem::MASTER_DOWN,
-            Subject::master(self.node_id),
-            &format!("({}) {state}", self.api),
+            Subject::master(self.view.node_id),
+            &format!("({}) {state}", self.view.api),
             cause,
         )
-        .caused_by(HostFault::at_address(&self.api, None))
+        .caused_by(HostFault::at_address(&self.view.api, None))
         .since(now_ms.saturating_sub(silence_ms))
     }
 
     fn describe_lag(&self) -> Problem {
-        let (state, why) = match self.lag {
+        let (state, why) = match self.view.lag {
             Some(lag) if lag > MAX_LAG_ENTRIES => {
                 ("is lagging", format!("it responds, but lacks {lag} committed log entries"))
             }
@@ -270,10 +244,10 @@ impl MasterRow {
         let cause = Cause::new(&why, remedy, STATUS_COMMAND);
         Problem::new(
             problem::MASTER_LAGGING,
-            Subject::master(self.node_id),
-            &format!("({}) {state}", self.api),
+            Subject::master(self.view.node_id),
+            &format!("({}) {state}", self.view.api),
             cause,
         )
-        .caused_by(HostFault::at_address(&self.api, None))
+        .caused_by(HostFault::at_address(&self.view.api, None))
     }
 }

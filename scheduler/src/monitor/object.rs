@@ -7,6 +7,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::ids::{DRIVER_FRAMEWORK_PREFIX, FrameworkId};
 use tepui_scheduler_core::registry::{AgentRecord, DriverRecord, FrameworkRecord, Preset, TaskRow};
+use tepui_views::cluster::ObjectRef;
 
 use super::is_stream;
 use crate::view::viewer::{Viewer, framework_object, task_object};
@@ -16,25 +17,13 @@ const MAX_TEXT_BYTES: usize = 1200;
 /// A framework may have thousands of roles. Leaving some out can only hide it from a viewer.
 const MAX_STORED_ROLES: usize = 16;
 
-/// A link to an object of the cluster.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct ObjectRef {
-    pub(super) kind: String,
-    pub(super) id: String,
-    pub(super) name: String,
-    /// The framework of a task, or the driver of a job.
-    pub(super) parent: Option<String>,
+pub(super) fn object_ref(kind: &str, id: &str) -> ObjectRef {
+    ObjectRef { kind: kind.to_owned(), id: id.to_owned(), name: shorten(id), parent: None }
 }
 
-impl ObjectRef {
-    pub(super) fn new(kind: &str, id: &str) -> Self {
-        Self { kind: kind.to_owned(), id: id.to_owned(), name: shorten(id), parent: None }
-    }
-
-    pub(super) fn agent(record: &AgentRecord) -> Self {
-        let name = shorten(record.info.as_ref().map_or("", |info| info.hostname()));
-        Self { name, ..Self::new("agent", record.id().as_str()) }
-    }
+pub(super) fn agent_ref(record: &AgentRecord) -> ObjectRef {
+    let name = shorten(record.info.as_ref().map_or("", |info| info.hostname()));
+    ObjectRef { name, ..object_ref("agent", record.id().as_str()) }
 }
 
 /// Selects the problems or events of one object, or of one kind of object.
@@ -99,31 +88,31 @@ impl Subject {
     }
 
     pub(super) fn cluster() -> Self {
-        Self::public(ObjectRef::new("cluster", "cluster"))
+        Self::public(object_ref("cluster", "cluster"))
     }
 
     pub(super) fn master(id: u64) -> Self {
-        Self::public(ObjectRef::new("master", &id.to_string()))
+        Self::public(object_ref("master", &id.to_string()))
     }
 
     pub(super) fn agent(record: &AgentRecord) -> Self {
-        Self::public(ObjectRef::agent(record))
+        Self::public(agent_ref(record))
     }
 
     pub(super) fn role(role: &str, right: Right) -> Self {
-        Self::public(ObjectRef::new("role", role)).requiring(right, Object::role(role))
+        Self::public(object_ref("role", role)).requiring(right, Object::role(role))
     }
 
     pub(super) fn framework(registry: &Registry, record: &FrameworkRecord) -> Self {
         let info = record.info.as_ref();
         let name = shorten(info.map_or("", |info| info.name()));
-        Self::public(ObjectRef { name, ..ObjectRef::new("framework", record.id().as_str()) })
+        Self::public(ObjectRef { name, ..object_ref("framework", record.id().as_str()) })
             .requiring(Right::Frameworks, info.map_or(Object::ANY, |info| Object::framework(registry, info)))
     }
 
     pub(super) fn driver(registry: &Registry, driver: &DriverRecord) -> Self {
         let kind = if is_stream(registry, driver.name()) { "stream" } else { "driver" };
-        Self::public(ObjectRef::new(kind, driver.name())).requiring(Right::Drivers, Object::driver(driver))
+        Self::public(object_ref(kind, driver.name())).requiring(Right::Drivers, Object::driver(driver))
     }
 
     /// Returns the subject of what a driver reports about its work.
@@ -147,7 +136,7 @@ impl Subject {
             Some((job, _)) if tepui_proto::job_driver::is_reserved(driver.name()) => job_ref(driver, job),
             _ => Self::driver(registry, driver).object,
         }));
-        subject.related.extend(registry.agents.get(&row.agent).map(|agent| ObjectRef::agent(agent)));
+        subject.related.extend(registry.agents.get(&row.agent).map(|agent| agent_ref(agent)));
         subject.related.extend(
             registry.frameworks.get(framework).map(|record| Self::framework(registry, record).object),
         );
@@ -205,11 +194,11 @@ fn sees_token(registry: &Registry, viewer: &Viewer, owner: Option<&str>) -> bool
 }
 
 pub(super) fn task_ref(row: &TaskRow) -> ObjectRef {
-    ObjectRef { parent: Some(row.key.framework.to_string()), ..ObjectRef::new("task", row.key.task.as_str()) }
+    ObjectRef { parent: Some(row.key.framework.to_string()), ..object_ref("task", row.key.task.as_str()) }
 }
 
 fn job_ref(driver: &DriverRecord, name: &str) -> ObjectRef {
-    ObjectRef { parent: Some(driver.name().to_owned()), ..ObjectRef::new("job", &shorten(name)) }
+    ObjectRef { parent: Some(driver.name().to_owned()), ..object_ref("job", &shorten(name)) }
 }
 
 /// Returns the driver that subscribes as this framework.

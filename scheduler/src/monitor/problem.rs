@@ -2,19 +2,11 @@
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
 use tepui_scheduler_core::Registry;
+pub(super) use tepui_views::cluster::Severity;
 
 use super::fault::HostFault;
 use super::object::{Subject, abridge, capitalize, quote};
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Severity {
-    Critical,
-    Warning,
-    Info,
-}
 
 pub(super) struct ProblemKind {
     pub(super) name: &'static str,

@@ -1,9 +1,8 @@
-//! What one viewer gets of the monitor's results: JSON for the dashboard and the CLI, and metrics.
+//! What one viewer gets of the monitor's results: views for the dashboard and the CLI, and metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_proto::v1::TaskState;
 use tepui_raft_store::Status;
@@ -13,6 +12,8 @@ use tepui_scheduler_core::{LocalView, Registry};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
 use tepui_std_ext::text::format_count;
+use tepui_views::cluster::{self, Cluster, EventPage, Overview};
+use tepui_views::workloads::{JobRow, Stream, StreamRow};
 
 use super::detect::secrets;
 use super::history::{EventQuery, MAX_RELATED_OBJECTS};
@@ -47,7 +48,7 @@ impl<'a> Report<'a> {
     }
 
     /// Returns the masters and the problems.
-    pub(crate) fn cluster(&self, filter: ObjectFilter<'_>) -> Value {
+    pub(crate) fn cluster(&self, filter: ObjectFilter<'_>, actions: Vec<String>) -> Cluster {
         let monitor = self.monitor;
         let registry = &self.registry;
         let status = self.monitor.node.replica.status();
@@ -58,16 +59,22 @@ impl<'a> Report<'a> {
 
         let (problems, omitted) = self.list_problems(self.find_doubt(&status).as_ref(), filter);
 
-        json!({
-            "now_ms": unix_time_ms(), "name": monitor.node.info.cluster, "cluster_id": *registry.cluster_id,
-            "version": env!("CARGO_PKG_VERSION"), "node_id": monitor.node.info.node_id, "leader": leader,
-            "epoch": registry.epoch, "elected_ms": registry.leader.as_ref().map(|leader| leader.elected_wall_ms),
-            "masters": rows, "problems": problems, "problems_omitted": omitted,
-        })
+        Cluster {
+            name: monitor.node.info.cluster.clone(),
+            cluster_id: registry.cluster_id.to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            leader,
+            epoch: registry.epoch,
+            elected_ms: registry.leader.as_ref().map(|leader| leader.elected_wall_ms),
+            masters: rows.into_iter().map(|row| row.view).collect(),
+            problems,
+            problems_omitted: omitted,
+            actions,
+        }
     }
 
     /// Returns counts of the visible objects, and the capacity, which like all cluster totals belongs to no role.
-    pub(crate) fn overview(&self) -> Value {
+    pub(crate) fn overview(&self) -> Overview {
         let visible = self.viewer.filter(&self.registry);
         let counts = counts::count(&visible);
         let is_active =
@@ -83,48 +90,44 @@ impl<'a> Report<'a> {
         let active_agents =
             counts.agents_active.saturating_sub(faulty.filter(|agent| !agent.deactivated).count());
 
-        json!({
-            "agents": visible.agents.len(), "active_agents": active_agents,
-            "frameworks": visible.frameworks.values().filter(|framework| !framework.internal).count(),
-            "drivers": visible.drivers.values().filter(|driver| !driver.has_ended()).count(),
-            "tasks": tasks, "running_tasks": counts.tasks.get("TASK_RUNNING").unwrap_or(&0),
-            "total": counts.total, "allocated": counts.allocated,
-            "history": lock(&self.monitor.history).render_capacity(),
-        })
+        Overview {
+            agents: visible.agents.len(),
+            active_agents,
+            frameworks: visible.frameworks.values().filter(|framework| !framework.internal).count(),
+            drivers: visible.drivers.values().filter(|driver| !driver.has_ended()).count(),
+            tasks,
+            running_tasks: *counts.tasks.get("TASK_RUNNING").unwrap_or(&0),
+            total: counts.total,
+            allocated: counts.allocated,
+            history: lock(&self.monitor.history).render_capacity(),
+        }
     }
 
     /// Returns a page of the timeline.
     ///
     /// # Errors
     /// A message about an invalid parameter.
-    pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<Value, String> {
+    pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<EventPage, String> {
         lock(&self.monitor.history).query(query, &|subject| self.sees(subject))
     }
 
-    pub(crate) fn streams(&self) -> Vec<Value> {
+    pub(crate) fn streams(&self) -> Vec<StreamRow> {
         let drivers = self.registry.drivers.values().filter(|driver| self.sees_stream(driver));
         drivers
             .map(|driver| streams::render_row(&self.registry, self.local.as_deref(), driver, unix_time_ms()))
             .collect()
     }
 
-    pub(crate) fn stream(&self, name: &str) -> Option<Value> {
+    pub(crate) fn stream(&self, name: &str) -> Option<Stream> {
         let driver = self.registry.driver(name).filter(|driver| self.sees_stream(driver))?;
         let sees_records = self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, name);
-        let mut detail = streams::render_detail(
-            &self.registry,
-            self.local.as_deref(),
-            driver,
-            sees_records,
-            unix_time_ms(),
-        );
-        detail["markers"] = streams::list_markers(driver, &lock(&self.monitor.history));
-        detail["problems"] = self.problems_of("stream", name, None);
-        Some(detail)
+        let markers = streams::list_markers(driver, &lock(&self.monitor.history));
+        let row = streams::render_row(&self.registry, self.local.as_deref(), driver, unix_time_ms());
+        Some(streams::render_detail(&self.registry, driver, row, markers, sees_records))
     }
 
     /// Returns the jobs as of the last poll of their drivers. Only the leader has any.
-    pub(crate) fn jobs(&self) -> Vec<Value> {
+    pub(crate) fn jobs(&self) -> Vec<JobRow> {
         let lists = lock(&self.monitor.jobs).clone();
         let mut rows = Vec::new();
         for (driver, list) in
@@ -133,22 +136,29 @@ impl<'a> Report<'a> {
             rows.extend(list.jobs.iter().map(|job| {
                 let reason = match list.error {
                     Some(error) => Some(format!("the job driver's list is out of date: {error}")),
-                    None => job.demand.as_ref().and_then(|_| self.waiting_reason("job", &job.name, Some(driver.name()))),
+                    None if job.demand.is_none() => None,
+                    None => self.waiting_reason("job", &job.name, Some(driver.name())),
                 };
-                json!({
-                    "name": job.name, "driver": driver.name(), "role": role_of(driver), "owner": driver.principal(),
-                    "kind": job.kind, "version": job.version, "state": job.state, "counts": job.counts,
-                    "waiting_reason": reason.or_else(|| job.waiting_reason.as_deref().map(abridge)),
-                    "next_run_at_ms": job.next_run_at_ms,
-                })
+                JobRow {
+                    name: job.name.clone(),
+                    driver: driver.name().to_owned(),
+                    role: role_of(driver).to_owned(),
+                    owner: driver.principal().map(str::to_owned),
+                    kind: job.kind.clone(),
+                    version: job.version,
+                    state: job.state,
+                    counts: job.counts,
+                    waiting_reason: reason.or_else(|| job.waiting_reason.as_deref().map(abridge)),
+                    next_run_at_ms: job.next_run_at_ms,
+                }
             }));
         }
         rows
     }
 
     /// Returns the problems that concern one object.
-    pub(crate) fn problems_of(&self, kind: &str, id: &str, parent: Option<&str>) -> Value {
-        self.list_problems(None, ObjectFilter { kind: Some(kind), id: Some(id), parent }).0.into()
+    pub(crate) fn problems_of(&self, kind: &str, id: &str, parent: Option<&str>) -> Vec<cluster::Problem> {
+        self.list_problems(None, ObjectFilter { kind: Some(kind), id: Some(id), parent }).0
     }
 
     /// Returns the failures of one object. Dismissed ones count, so that a dismissal can be repeated.
@@ -278,7 +288,11 @@ impl<'a> Report<'a> {
         doubt.into_iter().chain(others)
     }
 
-    fn list_problems(&self, doubt: Option<&Problem>, filter: ObjectFilter<'_>) -> (Vec<Value>, usize) {
+    fn list_problems(
+        &self,
+        doubt: Option<&Problem>,
+        filter: ObjectFilter<'_>,
+    ) -> (Vec<cluster::Problem>, usize) {
         let all = self.iter_problems(doubt);
         let all: Vec<_> =
             all.filter(|problem| filter.matches(&problem.subject) && self.lists(problem)).collect();
@@ -288,34 +302,35 @@ impl<'a> Report<'a> {
         (listed, omitted)
     }
 
-    fn render_problem(&self, problem: &Problem) -> Value {
+    fn render_problem(&self, problem: &Problem) -> cluster::Problem {
         let Problem { kind, subject, .. } = problem;
         let cause = self.visible_cause(problem);
         let related = &subject.related[..subject.related.len().min(MAX_RELATED_OBJECTS)];
-        let mut value = json!({
-            "kind": kind.name, "severity": kind.severity, "object": subject.object, "related": related,
-            "since_ms": problem.since_ms, "what": problem.what, "why": cause.why, "remedy": cause.remedy,
-            "command": cause.command, "anchor": kind.anchor,
-        });
-        if let Some(fault) = &problem.fault {
-            value["host"] = fault.host.as_str().into();
-            value["cause"] = fault.cause_name().into();
+        let may_dismiss =
+            || self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, problem.driver_name());
+
+        let is_stall = kind.name == problem::STREAM_STALLED.name;
+        let stalled = if is_stall { self.registry.driver(&subject.object.id) } else { None };
+        let stall =
+            stalled.and_then(|driver| streams::find_stall(&self.registry, self.local.as_deref(), driver));
+
+        cluster::Problem {
+            kind: kind.name.to_owned(),
+            severity: kind.severity,
+            object: subject.object.clone(),
+            related: related.to_vec(),
+            since_ms: problem.since_ms,
+            what: problem.what.clone(),
+            why: cause.why,
+            remedy: cause.remedy.into_owned(),
+            command: cause.command,
+            anchor: kind.anchor.to_owned(),
+            host: problem.fault.as_ref().map(|fault| fault.host.clone()),
+            cause: problem.fault.as_ref().map(|fault| fault.cause_name().to_owned()),
+            waiting_for: stall.map(|stall| stall.reason),
+            dismissible: problem.failure_id.is_some().then(may_dismiss),
+            volume: problem.volume.clone(),
         }
-        if kind.name == problem::STREAM_STALLED.name
-            && let Some(driver) = self.registry.driver(&subject.object.id)
-            && let Some(stall) = streams::find_stall(&self.registry, self.local.as_deref(), driver)
-        {
-            value["waiting_for"] = stall.reason.into();
-        }
-        if problem.failure_id.is_some() {
-            let driver = problem.driver_name();
-            value["dismissible"] =
-                self.viewer.allows_on_driver(&self.registry, Action::ManageDrivers, driver).into();
-        }
-        if let Some(volume) = &problem.volume {
-            value["volume"] = volume.as_str().into();
-        }
-        value
     }
 
     fn visible_cause(&self, problem: &Problem) -> Cause {

@@ -12,6 +12,7 @@ use tepui_proto::stream_status::{
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::registry::DriverRecord;
 use tepui_scheduler_core::{LocalView, Registry};
+use tepui_views::workloads::{ChartMarker, PipelineStep, Stream, StreamRow};
 
 use super::detect::verdicts::list_driver_waits;
 use super::events::LEADER_ELECTED;
@@ -98,7 +99,7 @@ pub(super) fn render_row(
     local: Option<&LocalView>,
     driver: &DriverRecord,
     now_ms: u64,
-) -> Value {
+) -> StreamRow {
     let status: StreamStatus = read(registry, driver.name(), REGISTER_KEY);
     let stall = find_stall(registry, local, driver);
     let state =
@@ -106,17 +107,21 @@ pub(super) fn render_row(
     let is_running = driver.state() == DriverState::DriverRunning;
     let rate = if is_running { measure_rate(&status, now_ms) } else { None };
 
-    json!({
-        "name": driver.name(), "state": state.to_lowercase(),
-        "waiting_for": stall.as_ref().map(|stall| &stall.reason),
-        "waiting_cause": stall.as_ref().map(|stall| stall.cause),
-        "last_error": status.last_error.as_deref().map(abridge),
-        "last_commit_ms": status.batches.last().map(|batch| batch.committed_at_ms),
-        "records": status.totals.records, "records_per_second": rate,
-        "late_records": status.totals.dropped_late, "bad_records": status.totals.bad_records,
-        "output_rows": status.totals.output_rows,
-        "backlog_records": status.backlog_records(), "backlog_bytes": status.backlog_bytes,
-    })
+    StreamRow {
+        name: driver.name().to_owned(),
+        state: state.to_lowercase(),
+        waiting_for: stall.as_ref().map(|stall| stall.reason.clone()),
+        waiting_cause: stall.as_ref().map(|stall| stall.cause),
+        last_error: status.last_error.as_deref().map(abridge),
+        last_commit_ms: status.batches.last().map(|batch| batch.committed_at_ms),
+        records: status.totals.records,
+        records_per_second: rate,
+        late_records: status.totals.dropped_late,
+        bad_records: status.totals.bad_records,
+        output_rows: status.totals.output_rows,
+        backlog_records: status.backlog_records(),
+        backlog_bytes: status.backlog_bytes,
+    }
 }
 
 /// Returns the recent records per second. The rate decays once the next batch is overdue.
@@ -132,13 +137,12 @@ fn measure_rate(status: &StreamStatus, now_ms: u64) -> Option<f64> {
 /// Samples are input data, and their reasons quote it, so they are included only if the viewer `sees_records`.
 pub(super) fn render_detail(
     registry: &Registry,
-    local: Option<&LocalView>,
     driver: &DriverRecord,
+    row: StreamRow,
+    markers: Vec<ChartMarker>,
     sees_records: bool,
-    now_ms: u64,
-) -> Value {
+) -> Stream {
     let name = driver.name();
-    let mut detail = render_row(registry, local, driver, now_ms);
     let status: StreamStatus = read(registry, name, REGISTER_KEY);
     let details = read_details(registry, name);
 
@@ -148,37 +152,55 @@ pub(super) fn render_detail(
             "samples of late and bad records are shown only to users who may manage the stream".to_owned(),
         );
     }
-    let samples = if sees_records { json!(details.samples) } else { json!([]) };
 
-    let steps =
-        details.pipeline.iter().map(|(kind, text)| json!({ "kind": kind, "description": abridge(text) }));
-    let fields = [
-        ("generation", driver.generation.into()),
-        ("framework_id", driver.framework_id.as_str().into()),
-        ("executors", details.executors.into()),
-        ("guarantee", status.guarantee.as_deref().into()),
-        ("watermark_ms", status.committed.watermark_ms.into()),
-        ("state_bytes", status.state_bytes().into()),
-        ("position", describe_position(&read(registry, name, REGISTER_KEY)).into()),
-        ("warning", status.warning.as_deref().map(abridge).into()),
-        ("notes", notes.into()),
-        ("pipeline", steps.collect()),
-        ("batches", list_batches(registry, name, &status)),
-        ("samples", samples),
-    ];
-    for (key, value) in fields {
-        detail[key] = value;
+    let steps = details.pipeline.into_iter();
+    Stream {
+        row,
+        generation: driver.generation,
+        framework_id: driver.framework_id.clone(),
+        executors: details.executors,
+        guarantee: status.guarantee.clone(),
+        watermark_ms: status.committed.watermark_ms,
+        state_bytes: status.state_bytes(),
+        position: describe_position(&read(registry, name, REGISTER_KEY)),
+        warning: status.warning.as_deref().map(abridge),
+        notes,
+        pipeline: steps.map(|(kind, text)| PipelineStep { kind, description: abridge(&text) }).collect(),
+        batches: list_batches(registry, name, &status),
+        samples: if sees_records { details.samples } else { Vec::new() },
+        markers,
     }
-    detail
 }
 
-fn describe_position(register: &Value) -> Option<String> {
+/// The part of a stream's register that says how far it has read.
+#[derive(Default, Deserialize)]
+struct SourceProgress {
+    source_kind: Option<String>,
+    committed: CommittedPosition,
+}
+
+#[derive(Default, Deserialize)]
+struct CommittedPosition {
+    position: BTreeMap<String, SplitPosition>,
+}
+
+#[derive(Deserialize)]
+struct SplitPosition {
+    offset: Option<u64>,
+}
+
+/// A history register: a row of columns for each batch.
+#[derive(Default, Deserialize)]
+struct BatchHistory {
+    batches: Vec<Value>,
+}
+
+fn describe_position(register: &SourceProgress) -> Option<String> {
     // Beside their logs, receivers keep senders and logs that have ended.
-    let is_listed = |name: &str| register["source_kind"] != "receivers" || !name.contains('/');
-    let entries = register["committed"]["position"].as_object()?.iter().filter(|(name, _)| is_listed(name));
-    let mut parts: Vec<_> = entries
-        .filter_map(|(name, at)| Some(format!("{} at {}", shorten(name), at["offset"].as_u64()?)))
-        .collect();
+    let is_listed = |name: &str| register.source_kind.as_deref() != Some("receivers") || !name.contains('/');
+    let entries = register.committed.position.iter().filter(|(name, _)| is_listed(name));
+    let mut parts: Vec<_> =
+        entries.filter_map(|(name, at)| Some(format!("{} at {}", shorten(name), at.offset?))).collect();
 
     if let more @ 1.. = parts.len().saturating_sub(MAX_LISTED_POSITIONS) {
         parts.truncate(MAX_LISTED_POSITIONS);
@@ -187,11 +209,11 @@ fn describe_position(register: &Value) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
-fn list_batches(registry: &Registry, name: &str, status: &StreamStatus) -> Value {
+fn list_batches(registry: &Registry, name: &str, status: &StreamStatus) -> Vec<Value> {
     let first_recent = status.batches.first().map_or(0, |batch| batch.batch);
     let mut older: BTreeMap<u64, Value> = BTreeMap::new();
     for (key, columns) in [(HISTORY_KEY, &HISTORY_COLUMNS[..]), (LAGS_KEY, &LAG_COLUMNS)] {
-        for row in read::<Value>(registry, name, key)["batches"].as_array().into_iter().flatten() {
+        for row in read::<BatchHistory>(registry, name, key).batches {
             let Some(number) = row[0].as_u64().filter(|number| *number < first_recent) else { continue };
             if key == HISTORY_KEY || older.contains_key(&number) {
                 let batch = older.entry(number).or_default();
@@ -207,21 +229,22 @@ fn list_batches(registry: &Registry, name: &str, status: &StreamStatus) -> Value
 }
 
 /// Returns the restarts of the driver and the elections since its first run, oldest first.
-pub(super) fn list_markers(driver: &DriverRecord, history: &History) -> Value {
+pub(super) fn list_markers(driver: &DriverRecord, history: &History) -> Vec<ChartMarker> {
     let start_ms = driver.attempts.first().map_or(u64::MAX, |attempt| attempt.started_at_ms());
     let restarts = driver.attempts.windows(2).map(|pair| {
         let message =
             format!("Driver generation {} started after: {}", pair[1].generation(), pair[0].message());
-        (pair[1].started_at_ms(), "driver", abridge(&message))
+        ChartMarker { at_ms: pair[1].started_at_ms(), kind: "driver", message: abridge(&message) }
     });
     let elections =
         history.events.iter().filter(|event| event.kind == LEADER_ELECTED && event.at_ms > start_ms);
+    let elections = elections.map(|event| ChartMarker {
+        at_ms: event.at_ms,
+        kind: "leader",
+        message: event.message.clone(),
+    });
 
-    let mut markers: Vec<_> =
-        restarts.chain(elections.map(|event| (event.at_ms, "leader", event.message.clone()))).collect();
+    let mut markers: Vec<_> = restarts.chain(elections).collect();
     markers.sort();
     markers
-        .into_iter()
-        .map(|(at_ms, kind, message)| json!({ "at_ms": at_ms, "kind": kind, "message": message }))
-        .collect()
 }

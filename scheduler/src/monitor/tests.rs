@@ -293,9 +293,8 @@ fn record(history: &mut History, numbers: std::ops::Range<usize>, now_ms: u64) {
 }
 
 fn follow(history: &History, cursor: &Value) -> Value {
-    history
-        .query(&EventQuery { after: cursor.as_str(), limit: 2, ..EventQuery::default() }, &|_| true)
-        .unwrap()
+    let query = EventQuery { after: cursor.as_str(), limit: 2, ..EventQuery::default() };
+    json!(history.query(&query, &|_| true).unwrap())
 }
 
 #[test]
@@ -327,7 +326,7 @@ fn the_history_is_bounded_and_is_restored_unless_it_is_corrupt() {
     assert_eq!(history.events.len(), MAX_EVENTS_PER_KIND + 1);
     assert_eq!(history.events[0].message, "At least 7 more events of type test are not listed");
     assert_eq!(follow(&history, &json!("0"))["missed"], true);
-    assert_eq!(history.render_capacity().as_array().unwrap().len(), 720);
+    assert_eq!(history.render_capacity().len(), 720);
     history::replace_file(&path, &bytes[..100]).unwrap();
     assert!(History::load(&path).events.is_empty());
 }

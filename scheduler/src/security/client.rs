@@ -14,6 +14,7 @@ use tepui_http::request::join_header;
 use tepui_proto::text::escape_control;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{CertificateInfo, JoinToken, PrivateKey, SealingKey, Tls};
+use tepui_views::cluster::MasterEndpoint;
 
 use super::key_ring::KeyRing;
 use super::messages::{
@@ -97,10 +98,9 @@ pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, Secu
         signer.certify_master(&tls, &[], Duration::from_hours(1))?;
 
         let endpoint = std::fs::read(work_dir.join("endpoint.json")).unwrap_or_default();
-        let endpoint: serde_json::Value = serde_json::from_slice(&endpoint).unwrap_or_default();
-        let address =
-            endpoint["api"].as_str().ok_or(SecurityError::Usage("start the master of --work-dir first"))?;
-        create_admin(Some(&tls), &[address.to_owned()], &signer.sealing_key, ADMIN_TIMEOUT).await
+        let endpoint: MasterEndpoint = serde_json::from_slice(&endpoint)
+            .or(Err(SecurityError::Usage("start the master of --work-dir first")))?;
+        create_admin(Some(&tls), &[endpoint.api], &signer.sealing_key, ADMIN_TIMEOUT).await
     })
 }
 

@@ -1,6 +1,7 @@
 //! The file `endpoint.json` in the work directory, which lists the addresses of a running master.
 
 use tepui_std_ext::fs::{AtomicWrite, Durability};
+use tepui_views::cluster::MasterEndpoint;
 
 use super::Addresses;
 use super::error::ServerError;
@@ -26,10 +27,10 @@ pub(super) fn prepare_work_dir(config: &Config) -> Result<(), ServerError> {
 
 /// Writes `endpoint.json` atomically, so that other processes on this host can find the listen addresses.
 pub(super) fn write_endpoint(config: &Config, addresses: &Addresses) -> Result<(), ServerError> {
-    let text = serde_json::json!({
-        "api": addresses.api.to_string(),
-        "peer": addresses.peer.to_string(),
-        "pid": std::process::id(),
+    let text = serde_json::json!(MasterEndpoint {
+        api: addresses.api.to_string(),
+        peer: addresses.peer.to_string(),
+        pid: std::process::id(),
     });
 
     let path = config.work_dir.join("endpoint.json");

@@ -1,19 +1,8 @@
 //! Resource arithmetic for read views: sums of the standard scalar resources, rounded for display.
 
-use serde::Serialize;
 use tepui_proto::resources::{Amount, Resources};
 use tepui_proto::v1::{Resource, value};
-
-/// The four standard scalar resources.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Scalars {
-    pub(crate) cpus: f64,
-    /// Megabytes.
-    pub(crate) mem: f64,
-    /// Megabytes.
-    pub(crate) disk: f64,
-    pub(crate) gpus: f64,
-}
+pub(crate) use tepui_views::Scalars;
 
 /// Sums the standard scalars in a list.
 pub(crate) fn scalars<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Scalars {

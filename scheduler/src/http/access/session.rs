@@ -11,7 +11,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{COOKIE, HeaderValue, SET_COOKIE, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Method, StatusCode};
-use serde_json::json;
+use serde::Serialize;
 use tepui_http::HttpError;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Verdict;
@@ -36,6 +36,16 @@ const SESSION_LIFETIME_S: u64 = 12 * 3600;
 /// Longer than any request to a resource route.
 const DELEGATION_LIFETIME_MS: u64 = 5 * 60_000;
 const AUDIT_OBJECT: &str = "the dashboard";
+
+#[derive(Serialize)]
+struct SessionState<'a> {
+    login_required: bool,
+    mode: &'static str,
+    principal: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_key: Option<String>,
+    unprotected: bool,
+}
 
 pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> Result<Response, HttpError> {
     if request.method() != Method::GET && is_foreign(app, &request) {
@@ -64,15 +74,13 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
     let mode = app.security.mode(registry);
     caller.enter(app, mode, Realm::ReadOnly);
     let is_loopback = app.info.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let mut state = json!({
-        "mode": mode_name(mode),
-        "principal": caller.principal(),
-        "login_required": caller.is_tls() && caller.needs_credentials && caller.principal().is_none(),
-        "unprotected": mode != SecurityMode::Strict && !is_loopback,
-    });
-    if let Some((key, _)) = key {
-        state["session_key"] = key.into();
-    }
+    let state = SessionState {
+        mode: mode_name(mode),
+        principal: caller.principal(),
+        login_required: caller.is_tls() && caller.needs_credentials && caller.principal().is_none(),
+        unprotected: mode != SecurityMode::Strict && !is_loopback,
+        session_key: key.map(|(key, _)| key),
+    };
 
     let mut response = to_response(&state);
     if let Some((value, seconds)) = cookie {

@@ -14,11 +14,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tepui_http::{HttpError, budget, decode};
 use tepui_proto::redact::redact_text;
+use tepui_proto::stream_status::JOB_VARIABLE;
 use tepui_proto::tepui::operator::{Call, DriverState, call};
 use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
 use tepui_scheduler_core::{FleetCall, OperatorCall, Registry, Reply};
+use tepui_views::actions::{ActionRequest, ActionResult};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::http::access::{Caller, endpoints};
@@ -42,24 +44,12 @@ const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a request to a driver is repeated.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(25);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(40);
-/// The environment variable that holds a stream's job file.
-const JOB_VARIABLE: &str = "TEPUI_JOB";
 
+/// A job driver's response to a change.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ActionRequest {
-    action: String,
-    kind: String,
-    id: String,
-    /// The framework ID of a task, or the driver of a job.
-    parent: Option<String>,
-    count: Option<u32>,
-    path: Option<String>,
-    grace_ms: Option<u64>,
-    quota: Option<roles::QuotaChanges>,
-    policy: Option<serde_json::Map<String, Value>>,
-    /// Idempotency key of a request to a driver.
-    key: Option<String>,
+#[serde(rename_all = "snake_case")]
+enum JobResponse {
+    Applied { changed: bool },
 }
 
 /// Handles one request.
@@ -87,11 +77,11 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     } else if let Err(not_serving) = redirect::ensure_leader(&role) {
         return Ok(not_serving.response(&head.uri));
     } else {
-        json!({"message": Box::pin(ActionExecutor { app, caller, request }.execute()).await?})
+        ActionResult { message: Box::pin(ActionExecutor { app, caller, request }.execute()).await? }
     };
 
     let mut response = endpoints::to_response(&result);
-    let message = result["message"].as_str().unwrap_or_default();
+    let message = &result.message;
     response.extensions_mut().insert(AuditDetail(format!("{detail}: {message}")));
     Ok(response)
 }
@@ -286,7 +276,8 @@ impl ActionExecutor<'_> {
 
     async fn change_job(&self, command: Value, message: String) -> Result<String, HttpError> {
         let response = self.call_driver(require(&self.request.parent, "parent")?, command).await?;
-        let is_unchanged = response["applied"]["changed"] == false;
+        let is_unchanged =
+            matches!(serde_json::from_value(response), Ok(JobResponse::Applied { changed: false }));
         Ok(if is_unchanged { format!("job {} is unchanged", self.request.id) } else { message })
     }
 

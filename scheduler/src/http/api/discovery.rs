@@ -194,16 +194,15 @@ impl Catalog<'_> {
                         ("driver", driver.name()),
                         ("role", get_role(driver)),
                     ];
-                    let mut item = Value::from_iter(labels);
-                    if format == DiscoveryFormat::Prometheus {
+                    let item = if format == DiscoveryFormat::Prometheus {
                         let labels = Value::from_iter(
                             labels.map(|(name, value)| (format!("__meta_tepui_{name}"), value)),
                         );
-                        item = json!({"targets": [join_address(host, *port)], "labels": labels});
+                        json!({"targets": [join_address(host, *port)], "labels": labels})
                     } else {
-                        item["host"] = json!(host);
-                        item["port"] = json!(port);
-                    }
+                        let labels = labels.into_iter().map(|(name, value)| (name, json!(value)));
+                        labels.chain([("host", json!(host)), ("port", json!(port))]).collect()
+                    };
 
                     write!(out, "{}{item}", std::mem::replace(&mut separator, ","))?;
                 }

@@ -12,7 +12,7 @@ use tepui_std_ext::text::format_count;
 
 use super::{Inputs, verdicts};
 use crate::monitor::fault::HostFault;
-use crate::monitor::object::{ObjectRef, Right, Subject, quote};
+use crate::monitor::object::{Right, Subject, agent_ref, quote};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::streams::is_stream;
 
@@ -140,7 +140,7 @@ fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
     }
 
     let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
-    problem.subject.related.extend(group.iter().map(|agent| ObjectRef::agent(agent)));
+    problem.subject.related.extend(group.iter().map(|agent| agent_ref(agent)));
     Problem { what: format!("{} agents are {state}", group.len()), ..problem }
 }
 

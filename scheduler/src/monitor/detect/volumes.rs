@@ -11,7 +11,7 @@ use tepui_scheduler_core::ids::FrameworkId;
 use tepui_scheduler_core::registry::{AgentRecord, TaskRow};
 
 use super::Inputs;
-use crate::monitor::object::{ObjectRef, Right, Subject, find_driver, quote, shorten};
+use crate::monitor::object::{Right, Subject, agent_ref, find_driver, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::view::tasks;
 
@@ -166,7 +166,7 @@ fn describe_kill(registry: &Registry, agent: &AgentRecord, alert: &VolumeAlert) 
     let why = format!(
         "it used {} on {}, of which {} were allocated to it",
         format_mib(alert.used_bytes()),
-        ObjectRef::agent(agent).name,
+        agent_ref(agent).name,
         format_mib(alert.limit_bytes())
     );
     let remedy = "Make it write less, or request the disk that it needs.";

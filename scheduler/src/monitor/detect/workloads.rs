@@ -15,7 +15,7 @@ use super::placement::{Need, PlacementExplainer};
 use super::verdicts::{DriverWait, list_driver_waits, list_impaired_agents};
 use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_failure, is_recurring};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
-use crate::monitor::object::{ObjectRef, Subject, find_driver, quote, shorten};
+use crate::monitor::object::{Subject, agent_ref, find_driver, object_ref, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 use crate::monitor::queue::{DemandIndex, advise_timeout, refine_cause};
 use crate::monitor::streams;
@@ -78,10 +78,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
         .extend(registry.frameworks.iter().filter_map(|(id, record)| detector.check_framework(id, record)));
 
     for problem in &mut problems {
-        problem
-            .subject
-            .related
-            .extend(problem.cause.quota_role.iter().map(|role| ObjectRef::new("role", role)));
+        problem.subject.related.extend(problem.cause.quota_role.iter().map(|role| object_ref("role", role)));
     }
     problems
 }
@@ -345,7 +342,7 @@ impl Detector<'_> {
         };
 
         let mut subject = Subject::job(registry, driver, &job.name);
-        subject.related.extend(agent.map(|agent| ObjectRef::agent(agent)));
+        subject.related.extend(agent.map(|agent| agent_ref(agent)));
         let cause = Cause::new(&blocked.reason, remedy, &status_command(driver, &job.name));
         let problem = Problem::new(problem::JOB_WAITING, subject, predicate, cause);
         let key = format!("{}/{predicate}/{}", problem.key, blocked.agent_id.as_deref().unwrap_or_default());
@@ -388,7 +385,7 @@ impl Detector<'_> {
         } else {
             return None;
         };
-        let why = format!("its volumes are on agent {}, which {state}", ObjectRef::agent(agent).name);
+        let why = format!("its volumes are on agent {}, which {state}", agent_ref(agent).name);
         Some(Cause::new(&why, remedy, &command))
     }
 

@@ -9,6 +9,7 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::master::{DemandState, QueueEntry, WaitReason};
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::text::format_count;
+use tepui_views::queue::DemandReason;
 
 use crate::monitor::object::{quote, shorten};
 use crate::monitor::problem::Cause;
@@ -27,16 +28,16 @@ pub(crate) fn get_state_name(state: &DemandState) -> &'static str {
     }
 }
 
-pub(super) fn get_reason_name(reason: &WaitReason) -> &'static str {
+pub(super) fn to_reason_view(reason: &WaitReason) -> DemandReason {
     match reason {
-        WaitReason::Offers => "offers",
-        WaitReason::Behind(_) => "behind",
-        WaitReason::ClaimsPaused { .. } => "claims_paused",
-        WaitReason::QuotaLimit => "quota_limit",
-        WaitReason::OtherGuarantees => "other_guarantees",
-        WaitReason::LongRunningTasks => "long_running_tasks",
-        WaitReason::NeverFits => "never_fits",
-        WaitReason::Declined => "declined",
+        WaitReason::Offers => DemandReason::Offers,
+        WaitReason::Behind(_) => DemandReason::Behind,
+        WaitReason::ClaimsPaused { .. } => DemandReason::ClaimsPaused,
+        WaitReason::QuotaLimit => DemandReason::QuotaLimit,
+        WaitReason::OtherGuarantees => DemandReason::OtherGuarantees,
+        WaitReason::LongRunningTasks => DemandReason::LongRunningTasks,
+        WaitReason::NeverFits => DemandReason::NeverFits,
+        WaitReason::Declined => DemandReason::Declined,
     }
 }
 

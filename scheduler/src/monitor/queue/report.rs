@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
 use tepui_jobs_status::JobSummary;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::master::{DemandKey, DemandState, QueueEntry, QueueView, WaitReason};
 use tepui_std_ext::sync::lock;
+use tepui_views::Quantities;
+use tepui_views::cluster::ObjectRef;
+use tepui_views::queue::{ClaimedAgent, Demand};
 
 use super::owner::find_owner;
-use super::reason::{JUST_WAIT, advise_timeout, explain, explain_behind, get_reason_name, get_state_name};
+use super::reason::{JUST_WAIT, advise_timeout, explain, explain_behind, get_state_name, to_reason_view};
 use crate::monitor::Monitor;
 use crate::monitor::jobs::JobLists;
-use crate::monitor::object::{ObjectRef, shorten};
+use crate::monitor::object::shorten;
 use crate::view::viewer::Viewer;
 
 /// Further agents of a claim are only counted.
@@ -68,8 +70,13 @@ impl<'a> QueueReport<'a> {
         visible.collect()
     }
 
-    /// Renders all of a row but its resources.
-    pub(crate) fn render(&self, demand: &QueuedDemand<'_>, now_ms: u64) -> Value {
+    pub(crate) fn render(
+        &self,
+        demand: &QueuedDemand<'_>,
+        resources: Quantities,
+        ports: Option<String>,
+        now_ms: u64,
+    ) -> Demand {
         let entry = demand.entry;
         let (reason, agents) = match &entry.state {
             DemandState::Waiting(reason) => (Some(reason), &[][..]),
@@ -96,35 +103,37 @@ impl<'a> QueueReport<'a> {
         };
         let listed_agents = agents.iter().take(MAX_LISTED_AGENTS).map(|id| self.render_agent(id));
 
-        json!({
-            "position": demand.position,
-            "kind": demand.kind(),
-            "name": demand.name(),
-            "object": demand.owner,
-            "framework_id": entry.key.framework.as_str(),
-            "demand": shorten(&entry.key.name),
-            "role": *entry.role,
-            "count": entry.count,
-            "gang": entry.gang,
-            "priority": entry.priority,
-            "time_limit_ms": entry.time_limit_ms,
-            "within_guarantee": entry.within_guarantee,
-            "since_ms": entry.since_wall_ms,
-            "state": get_state_name(&entry.state),
-            "reason": reason.map(get_reason_name),
-            "behind": behind,
-            "until_ms": until_ms,
-            "start_by_ms": get_latest_start(entry),
-            "agents": listed_agents.collect::<Value>(),
-            "agents_omitted": agents.len().saturating_sub(MAX_LISTED_AGENTS),
-            "why": cause.why,
-            "remedy": (cause.remedy != JUST_WAIT).then_some(&cause.remedy),
-        })
+        Demand {
+            position: demand.position,
+            kind: demand.kind().to_owned(),
+            name: demand.name().to_owned(),
+            object: demand.owner.clone(),
+            framework_id: entry.key.framework.to_string(),
+            demand: shorten(&entry.key.name),
+            role: entry.role.to_string(),
+            count: entry.count,
+            gang: entry.gang,
+            priority: entry.priority,
+            time_limit_ms: entry.time_limit_ms,
+            within_guarantee: entry.within_guarantee,
+            since_ms: entry.since_wall_ms,
+            state: get_state_name(&entry.state).to_owned(),
+            reason: reason.map(to_reason_view),
+            behind,
+            until_ms,
+            start_by_ms: get_latest_start(entry),
+            agents: listed_agents.collect(),
+            agents_omitted: agents.len().saturating_sub(MAX_LISTED_AGENTS),
+            why: cause.why,
+            remedy: (cause.remedy != JUST_WAIT).then(|| cause.remedy.into_owned()),
+            resources,
+            ports,
+        }
     }
 
-    fn render_agent(&self, id: &AgentId) -> Value {
+    fn render_agent(&self, id: &AgentId) -> ClaimedAgent {
         let info = self.registry.agents.get(id).and_then(|agent| agent.info.as_ref());
-        json!({"agent_id": id.as_str(), "hostname": info.map(|info| shorten(info.hostname()))})
+        ClaimedAgent { agent_id: id.to_string(), hostname: info.map(|info| shorten(info.hostname())) }
     }
 
     /// Of the owners of demands, only a job has a parent.

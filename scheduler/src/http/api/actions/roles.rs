@@ -3,15 +3,13 @@
 //! The operator calls replace the whole setting. The leader reads and replaces it for one request at a time, so that
 //! simultaneous changes of different parts all take effect.
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
 use tepui_proto::tepui::operator::RolePolicy;
 use tepui_proto::v1::quota::QuotaConfig;
 use tepui_proto::v1::value::Scalar;
 use tepui_scheduler_core::{OperatorCall, Registry};
+use tepui_views::actions::QuotaChanges;
 
 use crate::http::middleware::unknown::refuse_value;
 use crate::view::settings::quota_status;
@@ -25,15 +23,6 @@ const POLICY_KEYS: [&str; 7] = [
     "max_artifact_bytes",
     "max_checkpoint_bytes",
 ];
-
-/// New amounts by resource name. `None` removes one.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct QuotaChanges {
-    guarantees: BTreeMap<String, Option<f64>>,
-    limits: BTreeMap<String, Option<f64>>,
-    force: bool,
-}
 
 pub(super) fn change_quota(registry: &Registry, role: &str, changes: &QuotaChanges) -> OperatorCall {
     let current = quota_status(registry).configs.into_iter().find(|config| config.role() == role);

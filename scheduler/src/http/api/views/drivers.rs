@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use tepui_http::HttpError;
+use tepui_jobs_status::{JobState, JobSummary};
 use tepui_proto::redact::Redact;
 use tepui_proto::restarts;
 use tepui_proto::tepui::operator::DriverState;
@@ -12,16 +14,30 @@ use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::ids::TaskKey;
 use tepui_scheduler_core::master::drivers;
 use tepui_scheduler_core::registry::DriverRecord;
+use tepui_views::workloads::{Driver, DriverAttempt, DriverRow, Job, JobReport, JobRow, Stream};
+use tepui_views::{Detail, Page};
 use tokio::sync::Semaphore;
 
 use super::scope::{Amounts, Scope, get_webui_url, require_one, select_best, to_display_text};
-use super::{ViewRequest, ViewResult, get_text, merge};
+use super::{ViewRequest, ViewResult};
 use crate::monitor::{Report, is_stream};
 use crate::view::{registers, tasks};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Keeps viewers from filling the mailbox through which a job's owner sends commands.
 static STATUS_PERMITS: Semaphore = Semaphore::const_new(64);
+
+#[derive(Deserialize)]
+enum StatusResponse {
+    Ok { status: ReportedStatus },
+}
+
+#[derive(Deserialize)]
+struct ReportedStatus {
+    summary: JobSummary,
+    #[serde(flatten)]
+    report: JobReport,
+}
 
 fn list_visible(scope: &Scope) -> impl Iterator<Item = &Arc<DriverRecord>> {
     scope.registry.drivers.values().filter(|driver| scope.viewer.sees_driver(&scope.registry, driver.name()))
@@ -44,37 +60,39 @@ fn may_manage(scope: &Scope, driver: &DriverRecord) -> bool {
     !driver.has_ended() && scope.allows(Action::ManageDrivers, &Object::driver(driver))
 }
 
-pub(super) fn list(scope: &Scope) -> ViewResult {
+pub(super) fn list(scope: &Scope) -> ViewResult<Page<DriverRow>> {
     let (ended, active): (Vec<_>, Vec<_>) = list_visible(scope).partition(|driver| driver.has_ended());
     let report = scope.report();
     scope.query.list(active.iter().chain(&ended).map(|driver| to_row(scope, &report, driver)).collect())
 }
 
-fn to_row(scope: &Scope, report: &Report<'_>, driver: &DriverRecord) -> Value {
+fn to_row(scope: &Scope, report: &Report<'_>, driver: &DriverRecord) -> DriverRow {
     let to_optional = |text: &str| (!text.is_empty()).then(|| to_display_text(text));
     let framework = scope.get_framework(&driver.framework_id.as_str().into());
     let webui_url =
         if driver.has_ended() { None } else { framework.and_then(|record| get_webui_url(record)) };
 
-    json!({
-        "name": driver.name(),
-        "state": driver.state().as_str_name(),
-        "role": Object::driver(driver).role,
-        "owner": driver.principal(),
-        "generation": driver.generation,
-        "restarts": drivers::restarts(driver),
-        "is_stream": is_stream(&scope.registry, driver.name()),
-        "framework_id": framework.map(|_| &driver.framework_id),
-        "task_id": to_optional(&driver.task_id),
-        "agent_id": to_optional(&driver.agent_id),
-        "hostname": scope.get_hostname(&driver.agent_id),
-        "message": report.waiting_reason("driver", driver.name(), None).or_else(|| to_optional(&driver.message)),
-        "next_launch_in_ms": drivers::next_launch_in_ms(&scope.registry, driver),
-        "webui_url": webui_url,
-    })
+    DriverRow {
+        name: driver.name().to_owned(),
+        state: driver.state().as_str_name(),
+        role: Object::driver(driver).role.map(str::to_owned),
+        owner: driver.principal().map(str::to_owned),
+        generation: driver.generation,
+        restarts: drivers::restarts(driver),
+        is_stream: is_stream(&scope.registry, driver.name()),
+        framework_id: framework.map(|_| driver.framework_id.clone()),
+        task_id: to_optional(&driver.task_id),
+        agent_id: to_optional(&driver.agent_id),
+        hostname: scope.get_hostname(&driver.agent_id).map(str::to_owned),
+        message: report
+            .waiting_reason("driver", driver.name(), None)
+            .or_else(|| to_optional(&driver.message)),
+        next_launch_in_ms: drivers::next_launch_in_ms(&scope.registry, driver),
+        webui_url,
+    }
 }
 
-pub(super) fn describe(scope: &Scope) -> ViewResult {
+pub(super) fn describe(scope: &Scope) -> ViewResult<Detail<Driver>> {
     let driver = find(scope, "driver")?;
     let spec = driver.spec.to_redacted().unwrap_or_default();
     let command = spec.command.as_ref().map(|command| {
@@ -87,31 +105,31 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
 
     let attempts = driver.attempts.iter().map(|attempt| {
         let agent_id = attempt.agent_id.as_ref().map(|id| id.value());
-        json!({
-            "generation": attempt.generation,
-            "task_id": attempt.task_id.as_ref().map(|id| id.value()),
-            "agent_id": agent_id,
-            "hostname": agent_id.and_then(|id| scope.get_hostname(id)),
-            "state": attempt.state.map(|_| attempt.state().as_str_name()),
-            "message": attempt.message.as_deref().map(to_display_text),
-            "started_at_ms": attempt.started_at_ms,
-            "ended_at_ms": attempt.ended_at_ms,
-        })
+        DriverAttempt {
+            generation: attempt.generation,
+            task_id: attempt.task_id.as_ref().map(|id| id.value().to_owned()),
+            agent_id: agent_id.map(str::to_owned),
+            hostname: agent_id.and_then(|id| scope.get_hostname(id)).map(str::to_owned),
+            state: attempt.state.map(|_| attempt.state().as_str_name()),
+            message: attempt.message.as_deref().map(to_display_text),
+            started_at_ms: attempt.started_at_ms,
+            ended_at_ms: attempt.ended_at_ms,
+        }
     });
 
-    let fields = json!({
-        "command": command,
-        "resources": Amounts::from_messages(&spec.resources).to_json(),
-        "restarts_by_cause": restarts::by_cause(&driver.attempts),
-        "attempts": attempts.collect::<Value>(),
-    });
+    let fields = Driver {
+        row: to_row(scope, &scope.report(), driver),
+        command,
+        resources: Amounts::from_messages(&spec.resources).to_view(),
+        restarts_by_cause: restarts::by_cause(&driver.attempts),
+        attempts: attempts.collect(),
+    };
 
     let actions = ["restart", "kill"].map(|action| (action, may_manage(scope, driver)));
-    let row = to_row(scope, &scope.report(), driver);
-    Ok(scope.to_detail(merge(row, fields), ("driver", driver.name(), None), &actions))
+    Ok(scope.to_detail(fields, ("driver", driver.name(), None), &actions))
 }
 
-pub(super) fn describe_stream(scope: &Scope) -> ViewResult {
+pub(super) fn describe_stream(scope: &Scope) -> ViewResult<Detail<Stream>> {
     let driver = find(scope, "stream")?;
     let stream = scope.report().stream(driver.name());
     let stream =
@@ -121,63 +139,61 @@ pub(super) fn describe_stream(scope: &Scope) -> ViewResult {
     let may_request = may_manage && driver.state() == DriverState::DriverRunning;
     let actions =
         [("scale", may_request), ("savepoint", may_request), ("restart", may_manage), ("kill", may_manage)];
-    Ok(merge(stream, json!({"actions": scope.list_actions(&actions)})))
+    Ok(scope.to_detail(stream, ("stream", driver.name(), None), &actions))
 }
 
-pub(super) fn collect_jobs(scope: &Scope) -> Result<Vec<Value>, HttpError> {
+pub(super) fn collect_jobs(scope: &Scope) -> ViewResult<Vec<JobRow>> {
     match scope.local {
         Some(_) => Ok(scope.report().jobs()),
         None => Err(HttpError::unavailable("only the leading master knows the jobs, and none responds")),
     }
 }
 
-fn find_job(scope: &Scope) -> ViewResult {
+fn find_job(scope: &Scope) -> ViewResult<JobRow> {
     let text = scope.query.require_id()?;
     let parent = scope.query.get("parent");
     let rows = collect_jobs(scope)?;
-    let rows = rows.iter().filter(|row| parent.is_none_or(|parent| row["driver"] == parent));
-    let matches = select_best(text, rows.map(|row| (get_text(row, "name"), "", row)));
-    let describe = |row: &&Value| format!("{} (driver {})", get_text(row, "name"), get_text(row, "driver"));
+    let rows = rows.iter().filter(|row| parent.is_none_or(|parent| row.driver == parent));
+    let matches = select_best(text, rows.map(|row| (row.name.as_str(), "", row)));
+    let describe = |row: &&JobRow| format!("{} (driver {})", row.name, row.driver);
     require_one("job", text, matches, describe).cloned()
 }
 
-pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult {
-    let row = request.scan(find_job as fn(&Scope) -> ViewResult).await?;
+pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult<Detail<Job>> {
+    let row = request.scan(find_job as fn(&Scope) -> ViewResult<JobRow>).await?;
     let scope = Scope::new(request.app, &request.caller.viewer, &request.query);
-    let name = get_text(&row, "name");
-    let driver = scope.registry.driver(get_text(&row, "driver"));
+    let name = row.name.clone();
+    let driver = scope.registry.driver(&row.driver);
     let driver = driver.ok_or_else(|| HttpError::not_found(format!("no job matches {name:?}")))?;
 
-    let mut job = merge(row.clone(), json!({"framework_id": driver.framework_id}));
-    if let Some(status) = fetch_status(&scope, driver, name).await {
-        for field in ["version", "state", "counts"] {
-            job[field] = status["summary"][field].clone();
-        }
-        for field in ["failed_version", "runs", "endpoints", "events"] {
-            job[field] = status[field].clone();
-        }
-        let visible = status["tasks"].as_array().into_iter().flatten().filter(|task| {
-            let key = TaskKey::new(driver.framework_id.as_str(), get_text(task, "task_id"));
+    let mut job = Job { row, framework_id: driver.framework_id.clone(), report: None, error: None };
+    if let Some(ReportedStatus { summary, mut report }) = fetch_status(&scope, driver, &name).await {
+        job.row =
+            JobRow { version: summary.version, state: summary.state, counts: summary.counts, ..job.row };
+        report.tasks.retain(|task| {
+            let key = TaskKey::new(driver.framework_id.as_str(), task.view.task_id.as_str());
             match tasks::find(&scope.registry, &key) {
                 Some(row) => scope.sees_task(row),
                 None => scope.allows(Action::ViewTasks, &Object::driver(driver)),
             }
         });
-        job["tasks"] = visible.cloned().collect();
+        job.report = Some(report);
     } else {
-        job["error"] =
-            format!("job driver {0} did not respond; see `tepui drivers {0}`", driver.name()).into();
+        job.error = Some(format!("job driver {0} did not respond; see `tepui drivers {0}`", driver.name()));
     }
 
-    let is_over = matches!(get_text(&job, "state"), "stopping" | "stopped" | "succeeded" | "failed");
+    let is_over = matches!(
+        job.row.state,
+        JobState::Stopping | JobState::Stopped | JobState::Succeeded | JobState::Failed
+    );
     let may_stop = !is_over && may_manage(&scope, driver);
-    let may_scale = may_stop && job["kind"] == "service";
-    let actions = [("scale", may_scale), ("rollback", may_scale && job["version"] != 1), ("stop", may_stop)];
-    Ok(scope.to_detail(job, ("job", name, Some(driver.name())), &actions))
+    let may_scale = may_stop && job.row.kind == "service";
+    let actions = [("scale", may_scale), ("rollback", may_scale && job.row.version != 1), ("stop", may_stop)];
+    Ok(scope.to_detail(job, ("job", &name, Some(driver.name())), &actions))
 }
 
 /// Asks a job driver for a job's status. The master writes the request, so the viewer needs no right to send any.
-async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Option<Value> {
+async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Option<ReportedStatus> {
     if driver.state() != DriverState::DriverRunning {
         return None;
     }
@@ -187,5 +203,7 @@ async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Optio
     let mut mailbox = scope.app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
     let response = mailbox.send(scope.registry.epoch, body.as_bytes(), true)?;
     let response = tokio::time::timeout(STATUS_TIMEOUT, response).await.ok()?.ok()?;
-    Some(registers::to_redacted_json(&response)?.pointer_mut("/Ok/status")?.take())
+    let StatusResponse::Ok { status } =
+        serde_json::from_value(registers::to_redacted_json(&response)?).ok()?;
+    Some(status)
 }

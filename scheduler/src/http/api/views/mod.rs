@@ -2,6 +2,7 @@
 //!
 //! Every master serves them from an immutable copy of the state, filtered by the client's rights. A standby forwards
 //! those that need the leader's local state, and serves its own copy if the leader does not respond.
+//! `tepui_views` declares the documents.
 //!
 //! ```text
 //! query     parameters, search, sorting, paging     scope   what the client sees; lookup by name or prefix
@@ -31,10 +32,13 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
 use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_views::Origin;
+use tepui_views::cluster::{Cluster, EventPage};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -53,7 +57,9 @@ static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
 /// The list of problems needs no scan, and must not wait for one.
 static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(1);
 
-type ViewResult = Result<Value, HttpError>;
+type ViewResult<T> = Result<T, HttpError>;
+/// A serialized view. A standby passes on the fields of a newer leader without knowing them.
+type Fields = Map<String, Value>;
 
 /// Each view's name, whether the leader knows more than a standby, and its parameters.
 const VIEWS: [(&str, bool, &str); 24] = [
@@ -118,16 +124,14 @@ pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) ->
     if is_foreign && let Some(actions) = view.get_mut("actions") {
         *actions = json!([]);
     }
-    if view.get("leader").is_none() {
-        view["leader"] = app.replica.status().leader.into();
-    }
-    let envelope = json!({"now_ms": unix_time_ms(), "node_id": app.info.node_id, "from_leader": from_leader});
-    Ok(endpoints::to_response(&merge(view, envelope)))
+    view.entry("leader").or_insert_with(|| app.replica.status().leader.into());
+    view.extend(to_fields(Origin { now_ms: unix_time_ms(), node_id: app.info.node_id, from_leader })?);
+    Ok(endpoints::to_response(&view))
 }
 
 impl ViewRequest<'_> {
     /// Returns the leader's response, or `None` if this master must serve its own copy.
-    async fn forward(&self) -> Option<ViewResult> {
+    async fn forward(&self) -> Option<ViewResult<Fields>> {
         let mut role = self.app.role.clone();
         let leader = forward::find_leader(&role.borrow())?.to_owned();
         let exchange =
@@ -135,49 +139,31 @@ impl ViewRequest<'_> {
         let leader_change =
             async { role.wait_for(|role| forward::find_leader(role) != Some(&leader)).await.is_ok() };
 
-        let result = tokio::select! { result = exchange => result, _ = leader_change => return None };
+        let result: ViewResult<Fields> =
+            tokio::select! { result = exchange => result, _ = leader_change => return None };
         match result {
-            Ok(view) if view["from_leader"] == true => Some(Ok(view)),
+            Ok(view) if Origin::deserialize(&view).is_ok_and(|origin| origin.from_leader) => Some(Ok(view)),
             Err(error) if error.status().is_client_error() => Some(Err(error)),
             _ => None,
         }
     }
 
-    async fn render(&self, name: &str) -> ViewResult {
+    async fn render(&self, name: &'static str) -> ViewResult<Fields> {
         if matches!(name, "cluster" | "overview") && self.query.get("kind").is_none() {
             crate::monitor::wait_until_settled(&self.app.monitor).await;
         }
 
-        let render: fn(&Scope) -> ViewResult = match name {
+        match name {
             "cluster" => {
-                return self.run_blocking(&CLUSTER_PERMITS, |scope| Ok(describe_cluster(scope))).await;
+                self.run_blocking(&CLUSTER_PERMITS, |scope| to_fields(describe_cluster(scope))).await
             }
-            "usage" => return usage::sample_task(self).await,
-            "files" => return usage::list_files(self).await,
-            "top" => return usage::rank(self).await,
-            "framework" => return roles::explain_framework(self).await,
-            "job" => return drivers::describe_job(self).await,
-            "overview" => |scope| Ok(scope.report().overview()),
-            "events" => list_events,
-            "agents" => agents::list,
-            "agent" => agents::describe,
-            "reservations" => agents::list_reservations,
-            "frameworks" => roles::list_frameworks,
-            "roles" => roles::list,
-            "role" => roles::describe,
-            "tasks" => tasks::list,
-            "task" => tasks::describe,
-            "drivers" => drivers::list,
-            "driver" => drivers::describe,
-            "jobs" => |scope| scope.query.list(drivers::collect_jobs(scope)?),
-            "streams" => |scope| scope.query.list(scope.report().streams()),
-            "stream" => drivers::describe_stream,
-            "queue" => queue::list,
-            "role-usage" => role_usage::list,
-            "support" => support::describe,
-            _ => return Err(HttpError::not_found("no such view")),
-        };
-        self.scan(render).await
+            "usage" => to_fields(usage::sample_task(self).await?),
+            "files" => to_fields(usage::list_files(self).await?),
+            "top" => usage::rank(self).await,
+            "framework" => to_fields(roles::explain_framework(self).await?),
+            "job" => to_fields(drivers::describe_job(self).await?),
+            _ => self.scan(move |scope| render_from_state(scope, name)).await,
+        }
     }
 
     async fn scan<T: Send + 'static>(
@@ -207,18 +193,49 @@ impl ViewRequest<'_> {
     }
 }
 
+fn render_from_state(scope: &Scope, name: &str) -> ViewResult<Fields> {
+    match name {
+        "overview" => to_fields(scope.report().overview()),
+        "agents" => to_fields(agents::list(scope)?),
+        "agent" => to_fields(agents::describe(scope)?),
+        "reservations" => to_fields(agents::list_reservations(scope)?),
+        "frameworks" => to_fields(roles::list_frameworks(scope)?),
+        "roles" => to_fields(roles::list(scope)?),
+        "role" => to_fields(roles::describe(scope)?),
+        "tasks" => to_fields(tasks::list(scope)?),
+        "task" => to_fields(tasks::describe(scope)?),
+        "drivers" => to_fields(drivers::list(scope)?),
+        "driver" => to_fields(drivers::describe(scope)?),
+        "stream" => to_fields(drivers::describe_stream(scope)?),
+        "queue" => to_fields(queue::list(scope)?),
+        "role-usage" => to_fields(role_usage::list(scope)?),
+        "events" => to_fields(list_events(scope)?),
+        "jobs" => to_fields(scope.query.list(drivers::collect_jobs(scope)?)?),
+        "streams" => to_fields(scope.query.list(scope.report().streams())?),
+        "support" => to_fields(support::describe(scope)),
+        _ => Err(HttpError::not_found("no such view")),
+    }
+}
+
+fn to_fields(view: impl Serialize) -> ViewResult<Fields> {
+    match serde_json::to_value(view) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        _ => Err(HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "the view is not a JSON object")),
+    }
+}
+
 fn to_object_filter(query: &Query) -> ObjectFilter<'_> {
     ObjectFilter { kind: query.get("kind"), id: query.get("id"), parent: query.get("parent") }
 }
 
-fn describe_cluster(scope: &Scope) -> Value {
+fn describe_cluster(scope: &Scope) -> Cluster {
     let voters = scope.app.replica.status().members.values().filter(|(_, is_voter)| *is_voter).count();
     let may_transfer = voters > 1 && scope.allows(Action::ManageMasters, &Object::ANY);
-    let cluster = scope.report().cluster(to_object_filter(&scope.query));
-    merge(cluster, json!({"actions": scope.list_actions(&[("transfer", may_transfer)])}))
+    let actions = scope.list_actions(&[("transfer", may_transfer)]);
+    scope.report().cluster(to_object_filter(&scope.query), actions)
 }
 
-fn list_events(scope: &Scope) -> ViewResult {
+fn list_events(scope: &Scope) -> ViewResult<EventPage> {
     let query = &scope.query;
     if query.get("sort").is_some() {
         return Err(HttpError::bad_request("events are always listed newest first; omit 'sort'"));
@@ -233,19 +250,6 @@ fn list_events(scope: &Scope) -> ViewResult {
         limit: query.limit,
     });
     events.map_err(HttpError::bad_request)
-}
-
-/// Adds the fields of one JSON object to another.
-fn merge(mut object: Value, more: Value) -> Value {
-    if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
-        fields.extend(more);
-    }
-    object
-}
-
-/// Returns a string field, or an empty string.
-fn get_text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object[field].as_str().unwrap_or_default()
 }
 
 fn conflict(reason: String) -> HttpError {

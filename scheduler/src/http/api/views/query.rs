@@ -3,9 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_proto::plain;
+use tepui_views::Page;
 
 use super::ViewResult;
 use crate::http::middleware::unknown::refuse_value;
@@ -13,6 +15,8 @@ use crate::http::middleware::unknown::refuse_value;
 const DEFAULT_LIMIT: usize = 50;
 const MAX_LIMIT: usize = 1000;
 const MAX_SEARCH_WORDS: usize = 16;
+/// The objects in a row whose fields `sort` may also name.
+const SORTED_OBJECTS: [&str; 3] = ["allocated", "resources", "counts"];
 
 /// Each view's filters that take one of a few values. The tasks, the queue and the events check their own.
 const FILTERS: [(&str, &str, &str); 7] = [
@@ -41,6 +45,16 @@ pub(super) enum SortKey<'a> {
     Text(&'a str),
     /// Sorts last in both directions.
     Absent,
+}
+
+/// The fields that filters select by. Each view's rows have some of them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct FilterFields<'a> {
+    state: &'a str,
+    kind: &'a str,
+    role: Option<&'a str>,
+    roles: Vec<&'a str>,
 }
 
 impl Query {
@@ -136,33 +150,43 @@ impl Query {
     }
 
     /// Filters, searches, sorts and pages rendered rows.
-    pub(super) fn list(&self, mut rows: Vec<Value>) -> ViewResult {
-        rows.retain(|row| self.includes(row));
-        self.sort_and_page(&rows)
+    pub(super) fn list<T: Clone + Serialize>(&self, rows: Vec<T>) -> ViewResult<Page<T>> {
+        if ["q", "state", "kind", "role"].iter().all(|name| self.get(name).is_none()) {
+            return self.sort_and_page(&rows);
+        }
+
+        let rows = rows.into_iter().map(|row| (json!(row), row));
+        let (fields, rows): (Vec<_>, Vec<_>) = rows.filter(|(fields, _)| self.includes(fields)).unzip();
+        self.to_page(&rows, &fields)
     }
 
-    pub(super) fn sort_and_page(&self, rows: &[Value]) -> ViewResult {
-        let keys = rows.iter().enumerate().map(|(index, row)| {
+    pub(super) fn sort_and_page<T: Clone + Serialize>(&self, rows: &[T]) -> ViewResult<Page<T>> {
+        let sorted = if self.get("sort").is_some() { rows } else { &[] };
+        self.to_page(rows, &Vec::from_iter(sorted.iter().map(|row| json!(row))))
+    }
+
+    /// A client may sort by any field, so a query with `sort` needs each row's serialized `fields`.
+    fn to_page<T: Clone>(&self, rows: &[T], fields: &[Value]) -> ViewResult<Page<T>> {
+        let keys = (0..rows.len()).map(|index| {
             let Some(sort) = self.get("sort") else { return Ok(SortKey::Number(index as f64)) };
-            let objects = [row, &row["allocated"], &row["resources"], &row["counts"]];
-            let field = objects.into_iter().find_map(|object| object.get(sort));
+            let row = &fields[index];
+            let field = row.get(sort).or_else(|| SORTED_OBJECTS.iter().find_map(|name| row[name].get(sort)));
             field.map(to_sort_key).ok_or_else(|| {
                 HttpError::bad_request(format!("cannot sort by {sort:?}; expecting a field of the rows"))
             })
         });
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
 
-        let items: Value = self.select_page(&keys).into_iter().map(|index| rows[index].clone()).collect();
-        Ok(json!({"items": items, "total": rows.len()}))
+        let items = self.select_page(&keys).into_iter().map(|index| rows[index].clone()).collect();
+        Ok(Page { items, total: rows.len() })
     }
 
     fn includes(&self, row: &Value) -> bool {
-        let has_role =
-            |role| list_texts(&row["role"]).chain(list_texts(&row["roles"])).any(|own| own == role);
+        let Ok(own) = FilterFields::deserialize(row) else { return false };
         let texts = row.as_object().into_iter().flatten().flat_map(|(_, field)| list_texts(field));
-        self.get("state").is_none_or(|state| names_state(state, super::get_text(row, "state")))
-            && self.get("kind").is_none_or(|kind| row["kind"] == kind)
-            && self.get("role").is_none_or(has_role)
+        self.get("state").is_none_or(|state| names_state(state, own.state))
+            && self.get("kind").is_none_or(|kind| own.kind == kind)
+            && self.get("role").is_none_or(|role| own.role == Some(role) || own.roles.contains(&role))
             && (self.words.is_empty() || self.matches(&texts.collect::<Vec<_>>()))
     }
 }

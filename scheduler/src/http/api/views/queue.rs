@@ -1,19 +1,20 @@
 //! View of the queue of demands. It is filtered and sorted first, and only the requested page is rendered.
 
-use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_proto::role::is_strict_subrole;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_views::Page;
+use tepui_views::queue::Demand;
 
+use super::ViewResult;
 use super::query::{Query, SortKey};
 use super::scope::{Amounts, Scope, to_display_text};
-use super::{ViewResult, merge};
 use crate::http::middleware::unknown::refuse_value;
 use crate::monitor::{DEMAND_STATES, QueueReport, QueuedDemand, get_state_name};
 
 const KINDS: [&str; 4] = ["job", "stream", "driver", "framework"];
 
-pub(super) fn list(scope: &Scope) -> ViewResult {
+pub(super) fn list(scope: &Scope) -> ViewResult<Page<Demand>> {
     let query = &scope.query;
     check_choice(query, "state", &DEMAND_STATES)?;
     check_choice(query, "kind", &KINDS)?;
@@ -31,13 +32,10 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
     let rows = query.select_page(&keys).into_iter().map(|index| {
         let resources = &*demands[index].entry.resources;
         let ports = resources.filter(|identity| identity.name() == "ports");
-        let needs = json!({
-            "resources": Amounts::default().add(resources).to_json(),
-            "ports": ports.iter().next().map(|(_, ranges)| to_display_text(&ranges.to_string())),
-        });
-        merge(report.render(&demands[index], now_ms), needs)
+        let ports = ports.iter().next().map(|(_, ranges)| to_display_text(&ranges.to_string()));
+        report.render(&demands[index], Amounts::default().add(resources).to_view(), ports, now_ms)
     });
-    Ok(json!({"items": rows.collect::<Value>(), "total": demands.len()}))
+    Ok(Page { items: rows.collect(), total: demands.len() })
 }
 
 fn check_choice(query: &Query, name: &str, choices: &[&str]) -> Result<(), HttpError> {

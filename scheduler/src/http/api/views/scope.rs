@@ -6,7 +6,6 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_proto::redact::redact_text;
 use tepui_proto::resources::{Amount, Resources};
@@ -16,9 +15,10 @@ use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId, TaskKey};
 use tepui_scheduler_core::registry::{AgentRecord, FrameworkRecord, TaskRow};
 use tepui_scheduler_core::{LocalView, Registry};
+use tepui_views::{Detail, Quantities};
 
+use super::conflict;
 use super::query::Query;
-use super::{conflict, merge};
 use crate::http::App;
 use crate::monitor::Report;
 use crate::view::read_view::ReadView;
@@ -151,20 +151,20 @@ impl Scope {
     }
 
     /// Returns the names of the available actions. There are none without a leader.
-    pub(super) fn list_actions(&self, actions: &[(&str, bool)]) -> Value {
+    pub(super) fn list_actions(&self, actions: &[(&str, bool)]) -> Vec<String> {
         let available = actions.iter().filter(|(_, is_available)| *is_available && self.local.is_some());
-        available.map(|(name, _)| *name).collect()
+        available.map(|(name, _)| (*name).to_owned()).collect()
     }
 
     /// Adds an object's problems and actions to its fields.
-    pub(super) fn to_detail(
+    pub(super) fn to_detail<T>(
         &self,
-        fields: Value,
+        object: T,
         (kind, id, parent): (&str, &str, Option<&str>),
         actions: &[(&str, bool)],
-    ) -> Value {
+    ) -> Detail<T> {
         let problems = self.report().problems_of(kind, id, parent);
-        merge(fields, json!({"problems": problems, "actions": self.list_actions(actions)}))
+        Detail { object, problems, actions: self.list_actions(actions) }
     }
 }
 
@@ -252,11 +252,9 @@ impl<'a> Amounts<'a> {
     }
 
     /// Renders the sums, always including the standard resources.
-    pub(super) fn to_json(&self) -> Value {
-        let mut object = json!({"cpus": 0.0, "mem": 0.0, "disk": 0.0, "gpus": 0.0});
-        for (name, amount) in &self.0 {
-            object[*name] = amounts::round(*amount).into();
-        }
-        object
+    pub(super) fn to_view(&self) -> Quantities {
+        let mut sums = Quantities::from(["cpus", "mem", "disk", "gpus"].map(|name| (name.to_owned(), 0.0)));
+        sums.extend(self.0.iter().map(|(name, amount)| ((*name).to_owned(), amounts::round(*amount))));
+        sums
     }
 }

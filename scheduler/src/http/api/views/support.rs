@@ -1,18 +1,17 @@
 //! View of what a client checks before it submits a job: the limits of agents, and whether its DNS name is free.
 
-use serde_json::{Map, Value, json};
 use tepui_jobs_status::needs::AgentLimit;
+use tepui_views::agents::Support;
 
-use super::ViewResult;
 use super::scope::Scope;
 use crate::dns;
 
-pub(super) fn describe(scope: &Scope) -> ViewResult {
+pub(super) fn describe(scope: &Scope) -> Support {
     let Scope { registry, query, .. } = scope;
-    let limits = registry.agents.iter().filter_map(|(id, agent)| {
-        Some((id.as_str().to_owned(), json!(AgentLimit::from_version(&agent.version)?)))
-    });
-    let limits: Map<String, Value> = limits.collect();
+    let limits = registry
+        .agents
+        .iter()
+        .filter_map(|(id, agent)| Some((id.as_str().to_owned(), AgentLimit::from_version(&agent.version)?)));
 
     let is_name_taken = match (query.get("role"), query.get("id")) {
         (Some(role), Some(service)) if scope.sees_role(role) => {
@@ -21,5 +20,5 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
         }
         _ => None,
     };
-    Ok(json!({"agent_limits": limits, "name_taken": is_name_taken}))
+    Support { agent_limits: limits.collect(), name_taken: is_name_taken }
 }

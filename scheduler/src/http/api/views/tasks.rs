@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tepui_http::HttpError;
 use tepui_proto::job_driver;
 use tepui_proto::outcome::ErrorClass;
@@ -11,10 +10,13 @@ use tepui_proto::v1::{Task, TaskState, TaskStatus};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::DRIVERS_FRAMEWORK;
 use tepui_scheduler_core::registry::TaskRow;
+use tepui_views::cluster::ObjectRef;
+use tepui_views::tasks::{self as view, HostPort, StatusUpdate};
+use tepui_views::{Detail, Page};
 
 use super::query::{SortKey, names_state};
 use super::scope::{Amounts, Scope, get_framework_name, to_display_text};
-use super::{ViewResult, drivers, merge};
+use super::{ViewResult, drivers};
 use crate::monitor::{is_stream, task_health};
 use crate::view::tasks::{self, to_encoded};
 use crate::view::viewer::{framework_object, task_object};
@@ -84,7 +86,7 @@ fn is_in_state(row: &TaskRow, state: &str) -> bool {
     }
 }
 
-pub(super) fn list(scope: &Scope) -> ViewResult {
+pub(super) fn list(scope: &Scope) -> ViewResult<Page<view::TaskRow>> {
     let rows = select(scope)?;
     let sort = scope.query.get("sort");
     let get_hostname = scope.index_hostnames();
@@ -121,32 +123,32 @@ pub(super) fn list(scope: &Scope) -> ViewResult {
         });
     }
 
-    let items: Value =
+    let items =
         scope.query.select_page(&keys).into_iter().map(|index| to_row(scope, rows[index].0)).collect();
-    Ok(json!({"items": items, "total": rows.len()}))
+    Ok(Page { items, total: rows.len() })
 }
 
-pub(super) fn to_row(scope: &Scope, row: &TaskRow) -> Value {
+pub(super) fn to_row(scope: &Scope, row: &TaskRow) -> view::TaskRow {
     let task = tasks::task(row).unwrap_or_default();
     let framework = scope.get_framework(&row.key.framework);
-    json!({
-        "task_id": row.key.task.as_str(),
-        "name": to_display_text(task.name()),
-        "state": row.state().as_str_name(),
-        "healthy": task_health(row),
-        "live": !row.state().is_terminal(),
-        "preempted": task.statuses.last().is_some_and(is_preemption),
-        "framework_id": row.key.framework.as_str(),
-        "framework_name": framework.map(|record| to_display_text(get_framework_name(record))),
-        "agent_id": row.agent.as_str(),
-        "hostname": scope.get_hostname(row.agent.as_str()),
-        "role": task_object(&scope.registry, row).role,
-        "resources": Amounts::from_messages(&task.resources).to_json(),
-        "ports": list_ports(&task),
-        "started_ms": task.statuses.first().and_then(get_time_ms),
-        "updated_ms": task.statuses.last().and_then(get_time_ms),
-        "message": task.statuses.last().and_then(|status| status.message.as_deref()).map(to_display_text),
-    })
+    view::TaskRow {
+        task_id: row.key.task.to_string(),
+        name: to_display_text(task.name()),
+        state: row.state().as_str_name().to_owned(),
+        healthy: task_health(row),
+        live: !row.state().is_terminal(),
+        preempted: task.statuses.last().is_some_and(is_preemption),
+        framework_id: row.key.framework.to_string(),
+        framework_name: framework.map(|record| to_display_text(get_framework_name(record))),
+        agent_id: row.agent.to_string(),
+        hostname: scope.get_hostname(row.agent.as_str()).map(str::to_owned),
+        role: task_object(&scope.registry, row).role.map(str::to_owned),
+        resources: Amounts::from_messages(&task.resources).to_view(),
+        ports: list_ports(&task),
+        started_ms: task.statuses.first().and_then(get_time_ms),
+        updated_ms: task.statuses.last().and_then(get_time_ms),
+        message: task.statuses.last().and_then(|status| status.message.as_deref()).map(to_display_text),
+    }
 }
 
 fn is_preemption(status: &TaskStatus) -> bool {
@@ -158,31 +160,29 @@ fn get_time_ms(status: &TaskStatus) -> Option<u64> {
 }
 
 /// Returns the host ports, with the names that the task's discovery information gives them.
-fn list_ports(task: &Task) -> Value {
+fn list_ports(task: &Task) -> Vec<HostPort> {
     let resources = task.resources.iter().filter(|resource| resource.name() == "ports");
     let ranges = resources.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
     let ports = ranges.flat_map(|range| range.begin()..=range.end()).take(MAX_PORTS).map(|number| {
         let mut named = task.discovery.iter().flat_map(|info| &info.ports).flat_map(|ports| &ports.ports);
         let name =
             named.find(|port| u64::from(port.number()) == number).and_then(|port| port.name.as_deref());
-        json!({"port": number, "name": name})
+        HostPort { port: number, name: name.map(str::to_owned) }
     });
     ports.collect()
 }
 
-pub(super) fn describe(scope: &Scope) -> ViewResult {
+pub(super) fn describe(scope: &Scope) -> ViewResult<Detail<view::Task>> {
     let row = scope.find_task()?;
     let task = tasks::task(row).unwrap_or_default();
     let key = &row.key;
 
-    let statuses = task.statuses.iter().map(|status| {
-        json!({
-            "at_ms": get_time_ms(status),
-            "state": status.state().as_str_name(),
-            "healthy": status.healthy,
-            "reason": status.reason.map(|_| status.reason().as_str_name()),
-            "message": status.message.as_deref().map(to_display_text),
-        })
+    let statuses = task.statuses.iter().map(|status| StatusUpdate {
+        at_ms: get_time_ms(status),
+        state: status.state().as_str_name().to_owned(),
+        healthy: status.healthy,
+        reason: status.reason.map(|_| status.reason().as_str_name().to_owned()),
+        message: status.message.as_deref().map(to_display_text),
     });
     let image = task.container.as_ref().and_then(|container| match &container.docker {
         Some(docker) => docker.image.as_deref(),
@@ -190,26 +190,27 @@ pub(super) fn describe(scope: &Scope) -> ViewResult {
     });
     let labels = task.labels.iter().flat_map(|labels| &labels.labels);
 
-    let fields = json!({
-        "user": task_object(&scope.registry, row).user.filter(|user| !user.is_empty()),
-        "image": image,
-        "executor_id": task.executor_id.as_ref().map(|id| id.value()),
-        "labels": labels.map(|label| (label.key(), to_display_text(label.value()))).collect::<Value>(),
-        "owner": find_owner(scope, row),
-        "statuses": statuses.collect::<Value>(),
-        "kill_requested": row.kill_requested,
-    });
+    let fields = view::Task {
+        row: to_row(scope, row),
+        user: task_object(&scope.registry, row).user.filter(|user| !user.is_empty()).map(str::to_owned),
+        image: image.map(str::to_owned),
+        executor_id: task.executor_id.as_ref().map(|id| id.value().to_owned()),
+        labels: labels.map(|label| (label.key().to_owned(), to_display_text(label.value()))).collect(),
+        owner: find_owner(scope, row),
+        statuses: statuses.collect(),
+        kill_requested: row.kill_requested,
+    };
 
     let may_kill = !row.state().is_terminal()
         && key.framework.as_str() != DRIVERS_FRAMEWORK
         && framework_object(&scope.registry, &key.framework)
             .is_some_and(|object| scope.allows(Action::TeardownFrameworks, &object));
     let object = ("task", key.task.as_str(), Some(key.framework.as_str()));
-    Ok(scope.to_detail(merge(to_row(scope, row), fields), object, &[("kill", may_kill)]))
+    Ok(scope.to_detail(fields, object, &[("kill", may_kill)]))
 }
 
 /// Returns the job, stream or driver that a task belongs to.
-fn find_owner(scope: &Scope, row: &TaskRow) -> Option<Value> {
+fn find_owner(scope: &Scope, row: &TaskRow) -> Option<ObjectRef> {
     let (kind, id, parent) = match row.key.framework.as_str() {
         DRIVERS_FRAMEWORK => ("driver", row.key.task.as_str().rsplit_once(".g")?.0, None),
         framework => match drivers::find_by_framework(scope, framework)? {
@@ -218,5 +219,5 @@ fn find_owner(scope: &Scope, row: &TaskRow) -> Option<Value> {
             driver => ("driver", driver, None),
         },
     };
-    Some(json!({"kind": kind, "id": id, "name": id, "parent": parent}))
+    Some(ObjectRef { kind: kind.into(), id: id.into(), name: id.into(), parent: parent.map(str::to_owned) })
 }

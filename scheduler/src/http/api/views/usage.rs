@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tepui_http::HttpError;
+use tepui_proto::v1::ResourceStatistics;
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::TaskRow;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_views::tasks::{FilePage, FileRow, TaskUsage, TopAgent, TopPage, TopTask};
 use tokio::sync::Semaphore;
 
 use super::scope::Scope;
-use super::{ViewRequest, ViewResult, agents, get_text, merge, tasks};
+use super::{Fields, ViewRequest, ViewResult, agents, tasks, to_fields};
 use crate::http::proxy;
 use crate::view::amounts::round;
 use crate::view::tasks::to_encoded;
@@ -40,6 +43,23 @@ struct Usage {
     mem_limit_bytes: Option<u64>,
 }
 
+/// An entry of an agent's `/monitor/statistics`.
+#[derive(Deserialize)]
+struct ExecutorEntry {
+    framework_id: String,
+    executor_id: String,
+    statistics: Option<ResourceStatistics>,
+}
+
+/// An entry of an agent's `/files/browse`.
+#[derive(Deserialize)]
+struct FileEntry {
+    path: String,
+    mode: String,
+    size: Option<u64>,
+    mtime: Option<i64>,
+}
+
 async fn find_task(request: &ViewRequest<'_>) -> Result<Arc<TaskRow>, HttpError> {
     request.scan(|scope| scope.find_task().cloned()).await
 }
@@ -51,11 +71,11 @@ fn to_container_key(row: &TaskRow) -> (String, String) {
 }
 
 /// Returns a JSON list from an agent, and whether the agent truncated it.
-async fn fetch_list(
+async fn fetch_list<T: DeserializeOwned>(
     request: &ViewRequest<'_>,
     agent: &AgentId,
     path: &str,
-) -> Result<(Vec<Value>, bool), HttpError> {
+) -> Result<(Vec<T>, bool), HttpError> {
     let response =
         Box::pin(proxy::send_to_agent(request.app, request.caller, agent, &request.head, path)).await?;
     let (status, reason) = match response.status().as_u16() {
@@ -71,38 +91,37 @@ async fn fetch_list(
 
 async fn sample_agent(request: &ViewRequest<'_>, agent: &AgentId) -> Result<AgentSample, HttpError> {
     let (entries, _) = fetch_list(request, agent, "/monitor/statistics").await?;
-    let containers = entries.iter().filter_map(|entry| {
-        let statistics = &entry["statistics"];
+    let containers = entries.into_iter().filter_map(|entry: ExecutorEntry| {
+        let statistics = entry.statistics?;
         let usage = Usage {
-            at_s: statistics["timestamp"].as_f64()?,
-            cpu_seconds: statistics["cpus_user_time_secs"].as_f64()?
-                + statistics["cpus_system_time_secs"].as_f64()?,
-            cpus_limit: statistics["cpus_limit"].as_f64(),
-            mem_bytes: statistics["mem_rss_bytes"].as_u64()?,
-            mem_limit_bytes: statistics["mem_limit_bytes"].as_u64(),
+            at_s: statistics.timestamp?,
+            cpu_seconds: statistics.cpus_user_time_secs? + statistics.cpus_system_time_secs?,
+            cpus_limit: statistics.cpus_limit,
+            mem_bytes: statistics.mem_rss_bytes?,
+            mem_limit_bytes: statistics.mem_limit_bytes,
         };
-        Some(((get_text(entry, "framework_id").to_owned(), get_text(entry, "executor_id").to_owned()), usage))
+        Some(((entry.framework_id, entry.executor_id), usage))
     });
     Ok(containers.collect())
 }
 
-fn to_json(row: &TaskRow, usage: Option<&Usage>) -> Value {
-    json!({
-        "at_ms": usage.map_or_else(unix_time_ms, |usage| (usage.at_s * 1000.0) as u64),
-        "cpu_seconds": usage.map(|usage| usage.cpu_seconds),
-        "cpus_limit": usage.and_then(|usage| usage.cpus_limit),
-        "mem_bytes": usage.map(|usage| usage.mem_bytes),
-        "mem_limit_bytes": usage.and_then(|usage| usage.mem_limit_bytes),
-        "shared": row.executor.is_some(),
-    })
+fn to_view(row: &TaskRow, usage: Option<&Usage>) -> TaskUsage {
+    TaskUsage {
+        at_ms: usage.map_or_else(unix_time_ms, |usage| (usage.at_s * 1000.0) as u64),
+        cpu_seconds: usage.map(|usage| usage.cpu_seconds),
+        cpus_limit: usage.and_then(|usage| usage.cpus_limit),
+        mem_bytes: usage.map(|usage| usage.mem_bytes),
+        mem_limit_bytes: usage.and_then(|usage| usage.mem_limit_bytes),
+        shared: row.executor.is_some(),
+    }
 }
 
-pub(super) async fn sample_task(request: &ViewRequest<'_>) -> ViewResult {
+pub(super) async fn sample_task(request: &ViewRequest<'_>) -> ViewResult<TaskUsage> {
     let row = find_task(request).await?;
     if row.state().is_terminal() {
-        return Ok(to_json(&row, None));
+        return Ok(to_view(&row, None));
     }
-    Ok(to_json(&row, sample_agent(request, &row.agent).await?.get(&to_container_key(&row))))
+    Ok(to_view(&row, sample_agent(request, &row.agent).await?.get(&to_container_key(&row))))
 }
 
 /// Samples agents concurrently, and adds an error for each that fails.
@@ -145,7 +164,7 @@ fn select_targets(scope: &Scope) -> Result<(Vec<Arc<TaskRow>>, Vec<AgentId>), Ht
 }
 
 /// Serves `top`: tasks and agents with their CPU use between two samples, the busiest tasks first.
-pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
+pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult<Fields> {
     let _permit =
         TOP_PERMITS.try_acquire().map_err(|_| HttpError::unavailable("too many clients sample usage"))?;
     let (rows, mut agent_ids) = request.scan(select_targets).await?;
@@ -168,12 +187,11 @@ pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
         let sampled = BTreeSet::from_iter(&agent_ids);
         let items = rows.iter().filter(|row| sampled.contains(&row.agent)).map(|row| {
             let key = to_container_key(row);
-            let mut usage = to_json(row, after.get(&row.agent).and_then(|sample| sample.get(&key)));
-            usage["cpus_used"] = compute_cpus(&row.agent, &key).into();
-            merge(tasks::to_row(scope, row), usage)
+            let usage = to_view(row, after.get(&row.agent).and_then(|sample| sample.get(&key)));
+            TopTask { row: tasks::to_row(scope, row), usage, cpus_used: compute_cpus(&row.agent, &key) }
         });
         let mut items: Vec<_> = items.collect();
-        items.sort_by_cached_key(|item| (item["cpus_used"].as_f64().unwrap_or(-1.0) * -1000.0) as i64);
+        items.sort_by_cached_key(|item| (item.cpus_used.unwrap_or(-1.0) * -1000.0) as i64);
 
         let agents = agent_ids.iter().filter_map(|id| {
             let sample = after.get(id);
@@ -181,18 +199,17 @@ pub(super) async fn rank(request: &ViewRequest<'_>) -> ViewResult {
                 sample.map(|all| all.keys().filter_map(|key| compute_cpus(id, key)).fold(0.0, |a, b| a + b));
             let mem_bytes =
                 sample.map(|all| all.values().map(|usage| usage.mem_bytes).fold(0, u64::saturating_add));
-            let usage = json!({"cpus_used": cpus.map(round), "mem_bytes": mem_bytes});
-            Some(merge(agents::to_row(scope, scope.registry.agents.get(id)?), usage))
+            let row = agents::to_row(scope, scope.registry.agents.get(id)?);
+            Some(TopAgent { row, cpus_used: cpus.map(round), mem_bytes })
         });
 
-        let rest =
-            json!({"agents": agents.collect::<Value>(), "agents_omitted": agents_omitted, "errors": errors});
-        Ok(merge(scope.query.sort_and_page(&items)?, rest))
+        let page = scope.query.sort_and_page(&items)?;
+        to_fields(TopPage { page, agents: agents.collect(), agents_omitted, errors })
     };
     request.scan(render).await
 }
 
-pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult {
+pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult<FilePage> {
     let row = find_task(request).await?;
     let registry = &request.app.applied_state.latest().registry;
     request.caller.authorize(request.app, Action::AccessSandboxes, &task_object(registry, &row))?;
@@ -217,13 +234,11 @@ pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult {
     }
     let (entries, is_truncated) = listing?;
 
-    let files = entries.iter().map(|entry| {
-        json!({
-            "name": get_text(entry, "path").rsplit('/').next(),
-            "is_directory": get_text(entry, "mode").starts_with('d'),
-            "size": entry["size"],
-            "modified_ms": entry["mtime"].as_i64().map(|seconds| seconds.saturating_mul(1000)),
-        })
+    let files = entries.iter().map(|entry: &FileEntry| FileRow {
+        name: entry.path.rsplit('/').next().unwrap_or(&entry.path).to_owned(),
+        is_directory: entry.mode.starts_with('d'),
+        size: entry.size,
+        modified_ms: entry.mtime.map(|seconds| seconds.saturating_mul(1000)),
     });
-    Ok(merge(request.query.list(files.collect())?, json!({"truncated": is_truncated})))
+    Ok(FilePage { page: request.query.list(files.collect())?, truncated: is_truncated })
 }
