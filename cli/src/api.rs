@@ -5,13 +5,16 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tepui_sdk::MediaType;
 use tepui_sdk::leader_call::{CallError, LeaderCaller, Repeat};
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::transport::{Answer, Request};
+use tepui_views::Page;
+use tepui_views::actions::{ACTIONS_PATH, ActionRequest};
+use tepui_views::agents::AgentRow;
 use tokio::time::Instant;
 
 use crate::args::ClientArgs;
@@ -22,14 +25,6 @@ const MAX_LISTED_AGENTS: usize = 100_000;
 pub(crate) const MASTERS_TOO_OLD: &str =
     "the masters are too old for this; upgrade them (`tepui version` shows their builds)";
 pub(crate) const CLUSTER_PATH: &str = "/tepui/v1/view/cluster";
-
-/// A row of the masters' agent list, which has states that `GET_AGENTS` lacks.
-#[derive(Deserialize)]
-pub(crate) struct AgentRow {
-    pub(crate) agent_id: String,
-    pub(crate) hostname: String,
-    pub(crate) port: i32,
-}
 
 pub(crate) async fn get<T: DeserializeOwned>(args: &ClientArgs, path: &str) -> anyhow::Result<T> {
     decode(&send(args.client()?.caller(), path, None, args.timeout).await?)
@@ -64,14 +59,16 @@ pub(crate) fn decode<T: DeserializeOwned>(response: &Answer) -> anyhow::Result<T
 }
 
 /// Reads from the leader, over the client's existing connections.
-pub(crate) fn read<'a>(client: &'a Client, path: &'a str) -> BoxFuture<'a, anyhow::Result<Value>> {
-    Box::pin(
-        async move { decode(&send(client.caller(), path, None, client.deadline() - Instant::now()).await?) },
-    )
+pub(crate) async fn read<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
+    decode(&send(client.caller(), path, None, client.deadline() - Instant::now()).await?)
 }
 
 /// Reads from the leader or, if there is none, from the first master that responds.
-pub(crate) async fn read_from_any(args: &ClientArgs, client: &Client, path: &str) -> anyhow::Result<Value> {
+pub(crate) async fn read_from_any<T: DeserializeOwned>(
+    args: &ClientArgs,
+    client: &Client,
+    path: &str,
+) -> anyhow::Result<T> {
     let deadline = client.deadline();
     let request = Request::get(path);
     let masters = args.masters();
@@ -102,13 +99,20 @@ pub(crate) async fn post_once(client: &Client, path: &str, body: Bytes) -> anyho
     decode(&Box::pin(client.caller().call(&request, Repeat::Never, client.deadline())).await?)
 }
 
+pub(crate) async fn kill_task(client: &Client, framework_id: &str, task_id: &str) -> anyhow::Result<()> {
+    let action = ActionRequest::new("kill", "task", task_id, Some(framework_id));
+    post_once(client, ACTIONS_PATH, serde_json::to_vec(&action)?.into()).await.map(drop)
+}
+
+/// The masters' agent list has states that `GET_AGENTS` lacks.
 pub(crate) async fn list_agents_in_state(client: &Client, state: &str) -> anyhow::Result<Vec<AgentRow>> {
     let mut rows = Vec::new();
     while rows.len() < MAX_LISTED_AGENTS {
         let path = format!("/tepui/v1/view/agents?state={state}&limit=500&offset={}", rows.len());
-        let page = read(client, &path).await?;
-        rows.extend(Vec::<AgentRow>::deserialize(&page["items"])?);
-        if items(&page["items"]).is_empty() || page["total"].as_u64() <= Some(rows.len() as u64) {
+        let page: Page<AgentRow> = read(client, &path).await?;
+        let is_empty = page.items.is_empty();
+        rows.extend(page.items);
+        if is_empty || page.total <= rows.len() {
             break;
         }
     }
@@ -135,30 +139,17 @@ pub(crate) fn rejection_status(error: &anyhow::Error) -> Option<u16> {
 /// Replaces a 404 that comes from masters without the dashboard's API, and returns any other error unchanged.
 pub(crate) async fn explain_if_too_old(client: &Client, error: anyhow::Error) -> anyhow::Error {
     let is_missing = |error: &anyhow::Error| rejection_status(error) == Some(404);
-    if is_missing(&error) && read(client, CLUSTER_PATH).await.is_err_and(|error| is_missing(&error)) {
+    if is_missing(&error) && read::<Value>(client, CLUSTER_PATH).await.is_err_and(|error| is_missing(&error))
+    {
         return anyhow::anyhow!(MASTERS_TOO_OLD);
     }
     error
 }
 
 /// Reads a page of a list. A list has no object that could be missing, so 404 means that the masters lack it.
-pub(crate) async fn read_list(client: &Client, path: &str) -> anyhow::Result<Value> {
+pub(crate) async fn read_list<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     match read(client, path).await {
         Err(error) if rejection_status(&error) == Some(404) => Err(anyhow::anyhow!(MASTERS_TOO_OLD)),
         result => result,
-    }
-}
-
-/// Returns the elements of a JSON array, or none for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns a JSON scalar as text, which is empty for `null`.
-pub(crate) fn to_text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
     }
 }

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use serde_json::Value;
 use tepui_sdk::transport::{Opened, Request, Transport};
 use tepui_std_ext::sync::lock;
+use tepui_views::live::Event;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -127,15 +128,10 @@ impl EventReader {
                 }
             }
             "object" => {
-                let mut message: Value = serde_json::from_str(data).context("parse an event")?;
-                let text = |value: &Value| value.as_str().map(str::to_owned);
-                let Some((kind, id)) = text(&message["kind"]).zip(text(&message["id"])) else {
-                    anyhow::bail!("an event without kind and id");
-                };
-                let object = message["object"].take();
+                let event: Event<Value> = serde_json::from_str(data).context("parse an event")?;
                 match &mut self.snapshot {
-                    Some(snapshot) => put(snapshot, kind, id, object),
-                    None => put(&mut lock(&self.objects), kind, id, object),
+                    Some(snapshot) => put(snapshot, event),
+                    None => put(&mut lock(&self.objects), event),
                 }
             }
             _heartbeat_or_newer => return Ok(()),
@@ -146,12 +142,12 @@ impl EventReader {
     }
 }
 
-fn put(objects: &mut Objects, kind: String, id: String, object: Value) {
-    if object.is_null() {
-        objects.remove(&(kind, id));
-    } else {
-        objects.insert((kind, id), object);
-    }
+fn put(objects: &mut Objects, event: Event<Value>) {
+    let key = (event.kind.to_owned(), event.id.into_owned());
+    match event.object {
+        Some(object) => objects.insert(key, object),
+        None => objects.remove(&key),
+    };
 }
 
 #[cfg(test)]

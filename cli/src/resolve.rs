@@ -225,8 +225,12 @@ async fn list_agents(client: &Client) -> anyhow::Result<(Vec<Candidate>, bool)> 
         .collect();
 
     let unreachable = api::list_agents_in_state(client, "unreachable").await;
-    candidates
-        .extend(unreachable.iter().flatten().map(|row| to_candidate(&row.agent_id, &row.hostname, row.port)));
+    candidates.extend(
+        unreachable
+            .iter()
+            .flatten()
+            .map(|row| to_candidate(&row.agent_id, &row.hostname, row.port.unwrap_or(5051))),
+    );
     Ok((candidates, unreachable.is_ok()))
 }
 

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use serde_json::{Value, json};
+use serde_json::json;
+use tepui_proto::v1::VersionInfo;
 use tepui_sdk::transport::Request;
 
-use crate::api::{self, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
@@ -39,11 +40,14 @@ pub(crate) struct ManArgs {
 
 pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode> {
     let build = crate::build_info::BuildInfo::current();
-    let own = json!({
-        "version": env!("CARGO_PKG_VERSION"),
-        "git_sha": build.git_sha,
-        "build_date": build.date,
-    });
+    let version = env!("CARGO_PKG_VERSION");
+    let own = json!({"version": version, "git_sha": build.git_sha, "build_date": build.date});
+
+    let mut table = Table::new(["COMPONENT", "VERSION", "COMMIT", "BUILT"], "");
+    let mut add_row = |name: String, version: String, git_sha: &str, date: &str| {
+        table.row([name, version, git_sha.chars().take(12).collect(), date.to_owned()]);
+    };
+    add_row("client".to_owned(), format!("tepui {version}"), build.git_sha.unwrap_or_default(), build.date);
 
     let mut masters = Vec::new();
     if !args.client_only {
@@ -52,34 +56,37 @@ pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode
         let fetch = async |address: String| {
             let response =
                 tokio::time::timeout_at(client.deadline(), client.caller().call_at(&address, &request)).await;
-            match response.context("no response").and_then(|response| api::decode::<Value>(&response?)) {
-                Ok(build) => json!({
-                    "address": address,
-                    "mesos_version": build["version"],
-                    "git_sha": build["git_sha"],
-                    "build_date": build["build_date"],
-                }),
-                Err(error) => json!({"address": address, "error": error.to_string()}),
-            }
+            (
+                address,
+                response.context("no response").and_then(|response| api::decode::<VersionInfo>(&response?)),
+            )
         };
-        masters = futures::future::join_all(args.client.masters().into_iter().map(fetch)).await;
-    }
 
-    let mut table = Table::new(["COMPONENT", "VERSION", "COMMIT", "BUILT"], "");
-    for build in std::iter::once(&own).chain(&masters) {
-        let name =
-            build["address"].as_str().map_or("client".to_owned(), |address| format!("master {address}"));
-        let version = match (build["version"].as_str(), build["mesos_version"].as_str()) {
-            (Some(version), _) => format!("tepui {version}"),
-            (None, Some(version)) => format!("Mesos API {version}"),
-            (None, None) => "unreachable".to_owned(),
-        };
-        table.row([
-            name,
-            version,
-            to_text(&build["git_sha"]).chars().take(12).collect(),
-            to_text(&build["build_date"]),
-        ]);
+        for (address, response) in
+            futures::future::join_all(args.client.masters().into_iter().map(fetch)).await
+        {
+            let name = format!("master {address}");
+            match response {
+                Ok(build) => {
+                    add_row(
+                        name,
+                        format!("Mesos API {}", build.version()),
+                        build.git_sha(),
+                        build.build_date(),
+                    );
+                    masters.push(json!({
+                        "address": address,
+                        "mesos_version": build.version,
+                        "git_sha": build.git_sha,
+                        "build_date": build.build_date,
+                    }));
+                }
+                Err(error) => {
+                    add_row(name, "unreachable".to_owned(), "", "");
+                    masters.push(json!({"address": address, "error": error.to_string()}));
+                }
+            }
+        }
     }
 
     output::print(args.client.output, &json!({"client": own, "masters": masters}), || table.render())?;

@@ -5,6 +5,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 use tepui_proto::stream_status::{BatchStatus, REGISTER_KEY, StreamStatus};
+use tepui_views::live::{Agent, Driver, Register};
 
 use crate::live::LiveView;
 
@@ -30,20 +31,16 @@ pub struct DriverStatus {
     pub message: String,
 }
 
-fn number(value: &Value, path: &str) -> u64 {
-    value.pointer(path).and_then(Value::as_u64).unwrap_or_default()
-}
-
-fn text(value: &Value, path: &str) -> String {
-    value.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned()
+fn parse<'a, T: Deserialize<'a>>(objects: &'a [Value]) -> impl Iterator<Item = T> {
+    objects.iter().filter_map(|object| T::deserialize(object).ok())
 }
 
 /// Returns a stream's progress from its register.
 pub fn stream(live: &LiveView, job: &str) -> StreamProgress {
     let registers = live.all("register");
-    let found = registers.iter().find(|object| object["scope"] == job && object["key"] == REGISTER_KEY);
-    let status =
-        found.and_then(|object| StreamStatus::deserialize(&object["value"]).ok()).unwrap_or_default();
+    let found =
+        parse::<Register>(&registers).find(|object| object.scope == job && object.key == REGISTER_KEY);
+    let status = found.and_then(|object| StreamStatus::deserialize(object.value?).ok()).unwrap_or_default();
     let commit =
         |batch: &BatchStatus| (batch.batch, u64::try_from(batch.committed_at_ms).unwrap_or_default());
     StreamProgress {
@@ -57,25 +54,25 @@ pub fn stream(live: &LiveView, job: &str) -> StreamProgress {
 /// Returns a driver's state.
 pub fn driver(live: &LiveView, name: &str) -> DriverStatus {
     let drivers = live.all("driver");
-    let Some(object) = drivers.iter().find(|object| object["name"] == name) else {
+    let Some(object) = parse::<Driver>(&drivers).find(|object| object.name == name) else {
         return DriverStatus::default();
     };
     DriverStatus {
-        state: text(object, "/state").trim_start_matches("DRIVER_").to_owned(),
-        generation: number(object, "/generation"),
-        agent_id: text(object, "/agent_id"),
-        message: text(object, "/message"),
+        state: object.state.trim_start_matches("DRIVER_").to_owned(),
+        generation: object.generation,
+        agent_id: object.agent_id.to_owned(),
+        message: object.message.into_owned(),
     }
 }
 
 /// Returns the number of registered agents.
 pub fn registered_agents(live: &LiveView) -> usize {
-    live.all("agent").iter().filter(|agent| agent["state"] == "registered").count()
+    parse::<Agent>(&live.all("agent")).filter(|agent| agent.state == "registered").count()
 }
 
 /// Returns `host:port` of an agent.
 pub fn agent_address(live: &LiveView, agent_id: &str) -> Option<String> {
     let agents = live.all("agent");
-    let agent = agents.iter().find(|agent| agent["agent_id"] == agent_id)?;
-    Some(tepui_proto::address::join(agent["ip"].as_str()?, agent["port"].as_u64()?))
+    let agent = parse::<Agent>(&agents).find(|agent| agent.agent_id == agent_id)?;
+    Some(tepui_proto::address::join(agent.ip?, agent.port))
 }

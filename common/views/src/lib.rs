@@ -8,6 +8,7 @@ pub mod actions;
 pub mod agents;
 pub mod cluster;
 mod document;
+pub mod live;
 pub mod queue;
 pub mod roles;
 pub mod tasks;

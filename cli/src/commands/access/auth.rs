@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
-use tepui_http::auth::{CAN_I_PATH, WHOAMI_PATH};
+use tepui_http::auth::{CAN_I_PATH, Permission, PermissionQuery, UserInfo, WHOAMI_PATH};
 use tepui_proto::text::escape_control;
 use tepui_scheduler::Action;
+use tepui_views::Verbatim;
 
 use crate::api::{get, post};
 use crate::args::ClientArgs;
@@ -69,8 +69,8 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         AuthCommand::CanI(args) => return check_permission(&args).await,
         AuthCommand::Whoami(client) => {
-            let identity: Value = get(&client, WHOAMI_PATH).await?;
-            output::print(client.output, &identity, || render_identity(&identity))?;
+            let identity: Verbatim<UserInfo> = get(&client, WHOAMI_PATH).await?;
+            output::print(client.output, &identity, || render_identity(&identity.view))?;
         }
         AuthCommand::Actions => {
             let mut table = Table::new(["ACTION", "OBJECT"], "no actions");
@@ -84,33 +84,35 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn check_permission(args: &CanIArgs) -> anyhow::Result<ExitCode> {
-    let request = json!({
-        "action": args.action.name(),
-        "object": args.object,
-        "role": args.role,
-        "user": args.user,
-        "owner": args.owner,
-        "as": args.subject,
-    });
-    let decision: Value = post(&args.client, CAN_I_PATH, &request).await?;
+    let request = PermissionQuery {
+        action: args.action.name().to_owned(),
+        object: args.object.clone(),
+        role: args.role.clone(),
+        user: args.user.clone(),
+        owner: args.owner.clone(),
+        principal: args.subject.clone(),
+    };
+    let decision: Verbatim<Permission> = post(&args.client, CAN_I_PATH, &request).await?;
 
-    let (verdict, code) = match (decision["allowed"] == true, decision["would_deny"] == true) {
+    let (verdict, code) = match (decision.view.allowed, decision.view.would_deny) {
         (true, false) => ("yes: allowed", ExitCode::SUCCESS),
         (true, true) => ("yes, but in mode strict denied", ExitCode::SUCCESS),
         (false, _) => ("no: denied", ExitCode::FAILURE),
     };
-    let rule = escape_control(decision["rule"].as_str().unwrap_or_default());
+    let rule = escape_control(&decision.view.rule);
     output::print(args.client.output, &decision, || format!("{verdict} by {rule}\n"))?;
     Ok(code)
 }
 
-fn render_identity(identity: &Value) -> String {
+fn render_identity(identity: &UserInfo) -> String {
     let mut table = Table::new(["PRINCIPAL", "PRESET", "ROLES", "RUN AS", "MODE"], "no identity");
-    table.row(["principal", "preset", "roles", "unix_users", "mode"].map(|key| match &identity[key] {
-        Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
-        Value::Null if key == "principal" => "(anonymous)".to_owned(),
-        other => other.as_str().unwrap_or_default().to_owned(),
-    }));
-    let member = identity["member"].as_str().map(|name| format!("team member: {}\n", escape_control(name)));
+    table.row([
+        identity.principal.as_deref().unwrap_or("(anonymous)").to_owned(),
+        identity.preset.clone().unwrap_or_default(),
+        identity.roles.join(","),
+        identity.unix_users.join(","),
+        identity.mode.clone(),
+    ]);
+    let member = identity.member.as_deref().map(|name| format!("team member: {}\n", escape_control(name)));
     table.render() + &member.unwrap_or_default()
 }

@@ -100,7 +100,7 @@ async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
         for row in unreachable {
             table.row([
                 row.agent_id,
-                tepui_proto::address::join(&row.hostname, row.port),
+                tepui_proto::address::join(&row.hostname, row.port.unwrap_or(5051)),
                 "unreachable".to_owned(),
             ]);
         }

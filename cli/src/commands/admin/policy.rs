@@ -3,9 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 use tepui_proto::size;
 use tepui_proto::tepui::operator::{RolePolicy, RolePolicyStatus};
+use tepui_views::actions::ActionRequest;
 
 use super::roles::change_on_leader;
 use crate::args::ClientArgs;
@@ -97,7 +99,7 @@ fn parse_size(text: &str) -> anyhow::Result<Bound> {
 
 impl PolicyChanges {
     /// Returns only the named parts, with null for a default.
-    fn to_json(&self) -> Value {
+    fn to_json(&self) -> Map<String, Value> {
         let bound = |bound: Option<Bound>| bound.map(|bound| json!(bound.0));
         let parts = [
             ("preemptible", self.preemptible.map(Value::from)),
@@ -108,7 +110,7 @@ impl PolicyChanges {
             ("max_artifact_bytes", bound(self.artifact_size)),
             ("max_checkpoint_bytes", bound(self.checkpoint_size)),
         ];
-        Value::Object(parts.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
+        parts.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
     }
 
     fn apply(&self, old: RolePolicy) -> RolePolicy {
@@ -139,9 +141,9 @@ pub(crate) async fn run(args: PolicyArgs) -> anyhow::Result<ExitCode> {
         let statuses = client.get_role_policies().await.context("get the current policy")?;
         let current = statuses.into_iter().filter_map(|status| status.policy).find(|old| old.role() == role);
         policy = changes.apply(current.unwrap_or(policy));
-        is_set = change_on_leader(flags, role, "policy", changes.to_json())
-            .await
-            .with_context(describe_failure)?;
+        let mut request = ActionRequest::new("set_policy", "role", role, None);
+        request.policy = Some(changes.to_json());
+        is_set = change_on_leader(flags, &request).await.with_context(describe_failure)?;
     }
 
     let result = to_json(&policy);
@@ -192,15 +194,21 @@ fn format_usage(used: u64, bound: Option<u64>, format: impl Fn(u64) -> String) -
 }
 
 fn status_to_json(status: &RolePolicyStatus, effective: &RolePolicy) -> Value {
-    let mut object = to_json(effective);
-    object["used"] = json!({
+    #[derive(Serialize)]
+    struct PolicyWithUse {
+        #[serde(flatten)]
+        policy: Value,
+        used: Value,
+    }
+
+    let used = json!({
         "drivers": status.drivers(),
         "register_bytes": status.register_bytes(),
         "artifacts": status.artifacts(),
         "artifact_bytes": status.artifact_bytes(),
         "checkpoint_bytes": status.checkpoint_bytes(),
     });
-    object
+    json!(PolicyWithUse { policy: to_json(effective), used })
 }
 
 fn to_json(policy: &RolePolicy) -> Value {

@@ -5,11 +5,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tepui_proto::size;
 use tepui_sdk::operator::Client;
+use tepui_views::actions::{self, ACTIONS_PATH, ActionRequest};
+use tepui_views::{Quantities, Verbatim};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::resources::format_scalar;
 use crate::output::{self, Format, Table, quantity};
@@ -19,6 +22,32 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// New amounts by resource name. `None` removes one.
 type QuotaChanges = BTreeMap<String, Option<f64>>;
+
+/// The response of the Mesos endpoint `/roles`.
+#[derive(Deserialize)]
+struct RoleList {
+    roles: Vec<Verbatim<Role>>,
+}
+
+#[derive(Deserialize)]
+struct Role {
+    name: String,
+    weight: f64,
+    frameworks: Vec<String>,
+    allocated: ResourceSummary,
+    reserved: ResourceSummary,
+    quota: Verbatim<Quota>,
+}
+
+#[derive(Default, Deserialize)]
+struct Quota {
+    guarantee: Quantities,
+    limit: Quantities,
+    consumed: ResourceSummary,
+}
+
+/// A number for each scalar resource, and a text for any other.
+type ResourceSummary = BTreeMap<String, Value>;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -112,7 +141,7 @@ pub(crate) async fn list(args: &ListArgs, listing: Listing) -> anyhow::Result<Ex
 }
 
 async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Result<String> {
-    let roles = api::read(client, "/roles").await.context("get the roles")?;
+    let roles: RoleList = api::read(client, "/roles").await.context("get the roles")?;
     let mut table = match listing {
         Listing::Roles => Table::new(
             ["ROLE", "WEIGHT", "FRAMEWORKS", "ALLOCATED", "RESERVED", "GUARANTEE", "LIMIT"],
@@ -123,26 +152,24 @@ async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Re
     };
 
     let mut objects = Vec::new();
-    for role in items(&roles["roles"]) {
-        let name = to_text(&role["name"]);
-        let quota = &role["quota"];
-        let weight = quantity(role["weight"].as_f64().unwrap_or(1.0));
-        let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&quota[key], true));
+    for Verbatim { view: role, json } in roles.roles {
+        let Role { name, quota, .. } = role;
+        let weight = quantity(role.weight);
+        let [guarantee, limit] = [&quota.view.guarantee, &quota.view.limit].map(format_amounts);
         match listing {
             Listing::Roles => {
-                let [allocated, reserved] =
-                    ["allocated", "reserved"].map(|key| format_amounts(&role[key], false));
-                let frameworks = items(&role["frameworks"]).len().to_string();
-                objects.push(role.clone());
+                let [allocated, reserved] = [role.allocated, role.reserved].map(format_summary);
+                let frameworks = role.frameworks.len().to_string();
+                objects.push(json);
                 table.row([name, weight, frameworks, allocated, reserved, guarantee, limit]);
             }
             Listing::Quota if guarantee == "-" && limit == "-" => {}
             Listing::Quota => {
-                objects.push(quota.clone());
-                table.row([name, guarantee, limit, format_amounts(&quota["consumed"], false)]);
+                objects.push(quota.json);
+                table.row([name, guarantee, limit, format_summary(quota.view.consumed)]);
             }
             Listing::Weights => {
-                objects.push(json!({"role": name, "weight": role["weight"]}));
+                objects.push(json!({"role": name, "weight": role.weight}));
                 table.row([name, weight]);
             }
         }
@@ -151,10 +178,13 @@ async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Re
     output::render(format, &objects, || table.render())
 }
 
-fn format_amounts(amounts: &Value, shows_zero: bool) -> String {
-    let amounts = amounts.as_object().into_iter().flatten().filter_map(|(name, amount)| {
-        amount.as_f64().filter(|amount| shows_zero || *amount > 0.0).map(|amount| format_scalar(name, amount))
-    });
+fn format_summary(summary: ResourceSummary) -> String {
+    let scalars = summary.into_iter().filter_map(|(name, amount)| Some((name, amount.as_f64()?)));
+    format_amounts(&scalars.filter(|(_, amount)| *amount > 0.0).collect())
+}
+
+fn format_amounts(amounts: &Quantities) -> String {
+    let amounts = amounts.iter().map(|(name, amount)| format_scalar(name, *amount));
     amounts.reduce(|all, amount| format!("{all};{amount}")).unwrap_or("-".to_owned())
 }
 
@@ -185,27 +215,30 @@ fn parse_changes(text: &str) -> anyhow::Result<QuotaChanges> {
     Ok(changes)
 }
 
+fn apply_changes(amounts: &mut Quantities, changes: &QuotaChanges) {
+    for (name, amount) in changes {
+        match amount {
+            Some(amount) => amounts.insert(name.clone(), *amount),
+            None => amounts.remove(name),
+        };
+    }
+}
+
 pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
     let Some(action) = &args.action else { return list(&args.list, Listing::Quota).await };
     let (QuotaAction::Set { role, client, .. } | QuotaAction::Remove { role, client }) = action;
 
-    let roles = api::read(&client.client()?, "/roles").await.context("get the current quota")?;
-    let current = items(&roles["roles"]).iter().find(|known| known["name"] == *role);
+    let roles: RoleList = api::read(&client.client()?, "/roles").await.context("get the current quota")?;
+    let current = roles.roles.into_iter().find(|known| known.view.name == *role);
 
-    let mut config = json!({"role": role});
-    let mut result = json!({"role": role, "guarantee": {}, "limit": {}});
-    if let QuotaAction::Set { guarantee, limit, .. } = action {
-        for (key, config_key, changes) in [("guarantee", "guarantees", guarantee), ("limit", "limits", limit)]
-        {
-            let current = current.and_then(|role| role["quota"][key].as_object()).into_iter().flatten();
-            let mut amounts: QuotaChanges =
-                current.map(|(name, amount)| (name.clone(), amount.as_f64())).collect();
-            amounts.extend(changes.clone().unwrap_or_default());
-            for (name, amount) in amounts.iter().filter(|(_, amount)| amount.is_some()) {
-                config[config_key][name] = json!({"value": amount});
-                result[key][name] = json!(amount);
-            }
-        }
+    let mut quota = Quota::default();
+    let mut changes = None;
+    if let QuotaAction::Set { guarantee, limit, force, .. } = action {
+        let [guarantees, limits] = [guarantee, limit].map(|changes| changes.clone().unwrap_or_default());
+        quota = current.map_or(quota, |role| role.view.quota.view);
+        apply_changes(&mut quota.guarantee, &guarantees);
+        apply_changes(&mut quota.limit, &limits);
+        changes = Some(actions::QuotaChanges { guarantees, limits, force: *force });
     } else {
         anyhow::ensure!(
             current.is_some(),
@@ -213,15 +246,16 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
         );
     }
 
+    let [guarantees, limits] = [&quota.guarantee, &quota.limit].map(|amounts| {
+        Value::from_iter(amounts.iter().map(|(name, amount)| (name, json!({"value": amount}))))
+    });
+    let config = json!({"role": role, "guarantees": guarantees, "limits": limits});
     let force = matches!(action, QuotaAction::Set { force: true, .. });
     let call = json!({"type": "UPDATE_QUOTA", "update_quota": {"force": force, "quota_configs": [config]}});
+    let request = ActionRequest { quota: changes, ..ActionRequest::new("set_quota", "role", role, None) };
     let update = async {
-        if let QuotaAction::Set { guarantee, limit, .. } = action {
-            let [guarantees, limits] = [guarantee, limit].map(|changes| changes.clone().unwrap_or_default());
-            let changes = json!({"guarantees": guarantees, "limits": limits, "force": force});
-            if change_on_leader(client, role, "quota", changes).await? {
-                return Ok(());
-            }
+        if request.quota.is_some() && change_on_leader(client, &request).await? {
+            return Ok(());
         }
         api::post::<Value>(client, "/api/v1", &call).await.map(drop)
     };
@@ -236,23 +270,18 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
         })
         .with_context(|| format!("update the quota of {role}"))?;
 
-    let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&result[key], true));
+    let result = json!({"role": role, "guarantee": quota.guarantee, "limit": quota.limit});
+    let [guarantee, limit] = [&quota.guarantee, &quota.limit].map(format_amounts);
     output::confirm(client.output, &result, &format!("role {role}: guarantee {guarantee}, limit {limit}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Has the leader merge `changes` into a role's `quota` or `policy`, so that no simultaneous change is lost. Returns
+/// Has the leader merge changes into a role's `quota` or `policy`, so that no simultaneous change is lost. Returns
 /// `false` if the caller has to replace the whole setting instead.
-pub(super) async fn change_on_leader(
-    client: &ClientArgs,
-    role: &str,
-    setting: &str,
-    changes: Value,
-) -> anyhow::Result<bool> {
-    let request = json!({"kind": "role", "action": format!("set_{setting}"), "id": role, setting: changes});
+pub(super) async fn change_on_leader(client: &ClientArgs, request: &ActionRequest) -> anyhow::Result<bool> {
     let started = Instant::now();
     loop {
-        let Err(error) = api::post::<Value>(client, "/tepui/v1/actions", &request).await else {
+        let Err(error) = api::post::<Value>(client, ACTIONS_PATH, request).await else {
             return Ok(true);
         };
         match api::rejection_status(&error) {

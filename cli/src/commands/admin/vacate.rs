@@ -5,62 +5,72 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context;
-use serde_json::{Value, json};
 use tepui_sdk::operator::Client;
+use tepui_views::agents::{Agent, AgentState, TaskRef};
+use tepui_views::cluster::Problem;
+use tepui_views::{Detail, Stamped};
 use tokio::time::Instant;
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::output::print_status;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What the masters show of an agent.
-pub(super) struct AgentProgress(Value);
+pub(super) struct AgentProgress {
+    agent: Agent,
+    problems: Vec<Problem>,
+    from_leader: bool,
+}
 
 impl AgentProgress {
     /// Returns `None` if the masters do not know the agent, do not show it to the client, or are too old for that.
     pub(super) async fn read(client: &Client, agent: &str) -> anyhow::Result<Option<Self>> {
-        match api::read(client, &api::with_query("/tepui/v1/view/agent", &[("id", agent)])).await {
+        let path = api::with_query("/tepui/v1/view/agent", &[("id", agent)]);
+        match api::read::<Stamped<Detail<Agent>>>(client, &path).await {
             // An ID also selects an agent whose ID starts with it.
-            Ok(detail) => Ok((detail["agent_id"] == agent).then_some(Self(detail))),
+            Ok(Stamped { view, .. }) if view.object.row.agent_id != agent => Ok(None),
+            Ok(Stamped { origin, view }) => Ok(Some(Self {
+                agent: view.object,
+                problems: view.problems,
+                from_leader: origin.from_leader,
+            })),
             Err(error) if matches!(api::rejection_status(&error), Some(403 | 404 | 409)) => Ok(None),
             Err(error) => Err(error.context(format!("read the state of agent {agent}"))),
         }
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.0["state"] == "drained"
+        self.agent.row.state == AgentState::Drained
     }
 
     /// Returns whether the leader shows the agent as connected and without a drain.
     pub(super) fn is_in_service(&self) -> bool {
-        let state = self.0["state"].as_str();
-        self.0["from_leader"] == true && matches!(state, Some("active" | "deactivated" | "disk_fault"))
+        self.from_leader
+            && matches!(
+                self.agent.row.state,
+                AgentState::Active | AgentState::Deactivated | AgentState::DiskFault
+            )
     }
 
     pub(super) fn ip(&self) -> Option<IpAddr> {
-        self.0["ip"].as_str()?.parse().ok()
+        self.agent.ip.as_ref()?.parse().ok()
     }
 
     /// Returns whether instances of services run on the agent, unless it is unreachable.
     pub(super) fn has_services(&self) -> bool {
-        self.0["state"] != "unreachable" && self.count_services() > 0
+        self.agent.row.state != AgentState::Unreachable && self.count_services() > 0
     }
 
-    pub(super) fn count_services(&self) -> u64 {
-        self.0["service_count"].as_u64().unwrap_or(0)
+    pub(super) fn count_services(&self) -> usize {
+        self.agent.service_count.unwrap_or(0)
     }
 
     /// Returns why a drain or maintenance waits.
     fn list_obstacles(&self) -> impl Iterator<Item = String> {
-        let all = items(&self.0["problems"]).iter();
-        all.filter(|problem| {
-            matches!(problem["kind"].as_str(), Some("job_waiting" | "drain_blocked" | "retirement_blocked"))
-        })
-        .map(|problem| {
-            let [what, why, remedy] = ["what", "why", "remedy"].map(|key| to_text(&problem[key]));
-            format!("{what}. {why} {remedy}")
-        })
+        let kinds = ["job_waiting", "drain_blocked", "retirement_blocked"];
+        let obstacles = self.problems.iter().filter(move |problem| kinds.contains(&problem.kind.as_str()));
+        obstacles.map(|Problem { what, why, remedy, .. }| format!("{what}. {why} {remedy}"))
     }
 }
 
@@ -102,7 +112,7 @@ pub(super) async fn is_listed(client: &Client, agent: &str) -> anyhow::Result<bo
 /// Kills the instances of services on a draining agent, each with its own grace period.
 pub(super) async fn kill_services(client: &Client, agent: &str) -> anyhow::Result<()> {
     let progress = AgentProgress::read(client, agent).await?;
-    let Some(progress) = progress.filter(|progress| progress.0["service_count"].is_u64()) else {
+    let Some(progress) = progress.filter(|progress| progress.agent.service_count.is_some()) else {
         if is_listed(client, agent).await.unwrap_or(true) {
             print_status(
                 "warning: the masters do not show this agent's services; if any remain, use --max-grace",
@@ -111,11 +121,9 @@ pub(super) async fn kill_services(client: &Client, agent: &str) -> anyhow::Resul
         return Ok(());
     };
 
-    let tasks = items(&progress.0["service_tasks"]);
-    for task in tasks {
-        let id = to_text(&task["task_id"]);
-        let action = json!({"action": "kill", "kind": "task", "id": id, "parent": task["framework_id"]});
-        let result = api::post_once(client, "/tepui/v1/actions", action.to_string().into()).await;
+    let tasks = &progress.agent.service_tasks;
+    for TaskRef { task_id: id, framework_id } in tasks {
+        let result = api::kill_task(client, framework_id, id).await;
         // The task may have ended meanwhile.
         if !result.as_ref().is_err_and(|error| api::rejection_status(error) == Some(404)) {
             result.with_context(|| format!("the drain has begun, but failed to kill task {id}"))?;
@@ -123,7 +131,7 @@ pub(super) async fn kill_services(client: &Client, agent: &str) -> anyhow::Resul
     }
 
     anyhow::ensure!(
-        progress.count_services() <= tasks.len() as u64,
+        progress.count_services() <= tasks.len(),
         "the drain has begun, but you may not view or kill all of its tasks; limit it with --max-grace instead"
     );
     Ok(())

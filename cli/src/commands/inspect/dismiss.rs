@@ -2,10 +2,12 @@
 
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tepui_sdk::operator::Client;
+use tepui_views::actions::{ACTIONS_PATH, ActionRequest, ActionResult};
+use tepui_views::cluster::{Cluster, ObjectRef};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output;
 
@@ -48,10 +50,8 @@ pub(crate) async fn run(args: DismissArgs) -> anyhow::Result<ExitCode> {
     let mut dismissed = Vec::new();
     while !failed.is_empty() {
         for object in failed {
-            let action = json!({
-                "action": "dismiss", "kind": object["kind"], "id": object["id"], "parent": object["parent"],
-            });
-            api::post::<Value>(&args.client, "/tepui/v1/actions", &action).await?;
+            let action = ActionRequest::new("dismiss", &object.kind, &object.id, object.parent.as_deref());
+            api::post::<ActionResult>(&args.client, ACTIONS_PATH, &action).await?;
             dismissed.push(object);
         }
 
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: DismissArgs) -> anyhow::Result<ExitCode> {
         failed.retain(|object| !dismissed.contains(object));
     }
 
-    let names: Vec<_> = dismissed.iter().map(|object| to_text(&object["name"])).collect();
+    let names: Vec<_> = dismissed.iter().map(|object| object.name.as_str()).collect();
     let message = if names.is_empty() {
         "there is no failure to dismiss".to_owned()
     } else {
@@ -71,13 +71,13 @@ pub(crate) async fn run(args: DismissArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the selected objects that have a failure.
-async fn list_failed(client: &Client, args: &DismissArgs) -> anyhow::Result<Vec<Value>> {
+async fn list_failed(client: &Client, args: &DismissArgs) -> anyhow::Result<Vec<ObjectRef>> {
     let path = api::with_query(api::CLUSTER_PATH, &[("id", args.name.as_deref().unwrap_or_default())]);
-    let cluster = api::read(client, &path).await?;
+    let cluster: Cluster = api::read(client, &path).await?;
 
     let mut objects = Vec::new();
-    for problem in items(&cluster["problems"]).iter().filter(|problem| problem["dismissible"] == true) {
-        let object = &problem["object"];
+    for problem in cluster.problems.iter().filter(|problem| problem.dismissible == Some(true)) {
+        let object = &problem.object;
         let is_selected = args.driver.as_ref().is_none_or(|driver| *driver == get_driver(object));
         if is_selected && !objects.contains(object) {
             objects.push(object.clone());
@@ -86,6 +86,6 @@ async fn list_failed(client: &Client, args: &DismissArgs) -> anyhow::Result<Vec<
     Ok(objects)
 }
 
-fn get_driver(object: &Value) -> String {
-    to_text(&object[if object["kind"] == "job" { "parent" } else { "id" }])
+fn get_driver(object: &ObjectRef) -> &str {
+    object.parent.as_ref().unwrap_or(&object.id)
 }

@@ -2,11 +2,12 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_proto::text::escape_control;
+use tepui_views::Verbatim;
+use tepui_views::cluster::{EventPage, EventRow};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::{self, Format, print_status};
 use crate::{resolve, watch};
@@ -72,9 +73,9 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
         let limit = if cursor.is_some() { MAX_EVENTS } else { args.limit }.to_string();
         let path =
             api::with_query(&path, &[("limit", &limit), ("after", cursor.as_deref().unwrap_or_default())]);
-        let page = api::read_from_any(&args.client, &client, &path).await;
+        let page = api::read_from_any::<EventPage<Verbatim<EventRow>>>(&args.client, &client, &path).await;
 
-        let is_empty = page.as_ref().is_ok_and(|page| items(&page["items"]).is_empty());
+        let is_empty = page.as_ref().is_ok_and(|events| events.page.items.is_empty());
         // A task has been found by now, and another filter may be what hides the events.
         let is_only_filter = !name.is_empty() && severity.is_empty() && search.is_empty();
         if is_empty && cursor.is_none() && is_only_filter && kind != "task" {
@@ -84,22 +85,22 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
         }
 
         match page {
-            Ok(page) if !args.watch => {
-                let events: Vec<_> = items(&page["items"]).iter().rev().cloned().collect();
+            Ok(EventPage { page, .. }) if !args.watch => {
+                let events: Vec<_> = page.items.into_iter().rev().collect();
                 return output::print(args.client.output, &events, || match events.as_slice() {
                     [] => "no events".to_owned(),
                     events => events.iter().map(format_event).collect(),
                 });
             }
-            Ok(page) => {
-                if page["missed"] == true {
+            Ok(EventPage { page, cursor: next, missed }) => {
+                if missed {
                     print_status("warning: the master discarded some events before they were read");
                 }
-                for event in items(&page["items"]).iter().rev() {
+                for event in page.items.iter().rev() {
                     let is_json = args.client.output == Format::Json;
-                    output::print_text(&if is_json { event.to_string() } else { format_event(event) })?;
+                    output::print_text(&if is_json { event.json.to_string() } else { format_event(event) })?;
                 }
-                cursor = Some(to_text(&page["cursor"]));
+                cursor = Some(next);
                 is_stale = false;
             }
             Err(error) if cursor.is_none() => return Err(api::explain_if_too_old(&client, error).await),
@@ -110,8 +111,8 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
     }
 }
 
-fn format_event(event: &Value) -> String {
-    let time = format_utc(event["at_ms"].as_u64().unwrap_or_default());
-    let line = format!("{time}  {:<8}  {}", to_text(&event["severity"]), to_text(&event["message"]));
+fn format_event(event: &Verbatim<EventRow>) -> String {
+    let EventRow { at_ms, severity, message, .. } = &event.view;
+    let line = format!("{}  {severity:<8}  {message}", format_utc(*at_ms));
     format!("{}\n", escape_control(&line))
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use serde_json::Value;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_proto::text::escape_control;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::duration::DurationStyle;
+use tepui_views::queue::{Demand, DemandReason};
+use tepui_views::{Page, Stamped, Verbatim};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::resources::format_scalar;
 use crate::output::{self, Table};
@@ -60,37 +61,37 @@ pub(crate) async fn run(args: QueueArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn render(args: &QueueArgs, client: &Client, path: &str) -> anyhow::Result<String> {
-    let page = api::read_list(client, path).await?;
-    output::render(args.client.output, &page, || format_page(&page))
+    let page: Verbatim<Stamped<Page<Demand>>> = api::read_list(client, path).await?;
+    let Stamped { origin, view } = &page.view;
+    output::render(args.client.output, &page, || format_page(view, origin.now_ms))
 }
 
-fn format_page(page: &Value) -> String {
-    let rows = items(&page["items"]);
-    let now_ms = page["now_ms"].as_u64().unwrap_or_default();
+fn format_page(page: &Page<Demand>, now_ms: u64) -> String {
+    let rows = &page.items;
     let headings = ["#", "WHO", "ROLE", "TASKS", "EACH", "WAITED", "STATE", "BEHIND", "UNTIL"];
 
     let mut table = Table::new(headings, "no demands");
     for row in rows {
-        let waited_ms = now_ms.saturating_sub(row["since_ms"].as_u64().unwrap_or(now_ms));
-        let gang = if row["gang"] == true { " (gang)" } else { "" };
+        let waited_ms = now_ms.saturating_sub(row.since_ms);
+        let gang = if row.gang { " (gang)" } else { "" };
         table.row([
-            to_text(&row["position"]),
+            row.position.to_string(),
             format_owner(row),
-            to_text(&row["role"]),
-            format!("{}{gang}", row["count"]),
+            row.role.clone(),
+            format!("{}{gang}", row.count),
             format_needs(row),
             DurationStyle::Compact.format_ms(waited_ms),
-            to_text(&row["state"]),
+            row.state.clone(),
             format_holder(row),
-            row["until_ms"].as_u64().map_or("-".to_owned(), format_utc),
+            row.until_ms.map_or("-".to_owned(), format_utc),
         ]);
     }
 
     table.render() + &format_reasons(rows) + &format_omitted(page)
 }
 
-fn format_owner(row: &Value) -> String {
-    let [kind, name, demand] = ["kind", "name", "demand"].map(|key| to_text(&row[key]));
+fn format_owner(row: &Demand) -> String {
+    let Demand { kind, name, demand, .. } = row;
     if demand == name || demand.is_empty() || kind == "job" {
         format!("{kind} {name}")
     } else {
@@ -98,33 +99,29 @@ fn format_owner(row: &Value) -> String {
     }
 }
 
-fn format_needs(row: &Value) -> String {
-    let mut parts = Vec::new();
-    for (name, amount) in row["resources"].as_object().into_iter().flatten() {
-        if let Some(amount) = amount.as_f64().filter(|amount| *amount > 0.0) {
-            parts.push(format_scalar(name, amount));
-        }
-    }
-    if let Some(ports) = row["ports"].as_str() {
+fn format_needs(row: &Demand) -> String {
+    let amounts = row.resources.iter().filter(|(_, amount)| **amount > 0.0);
+    let mut parts: Vec<_> = amounts.map(|(name, amount)| format_scalar(name, *amount)).collect();
+    if let Some(ports) = &row.ports {
         parts.push(format!("ports:{ports}"));
     }
     parts.join(";")
 }
 
-fn format_holder(row: &Value) -> String {
-    match &row["behind"] {
-        Value::Null if row["reason"] == "behind" => "other work".to_owned(),
-        Value::Null => "-".to_owned(),
-        holder => format!("{} {}", to_text(&holder["kind"]), to_text(&holder["name"])),
+fn format_holder(row: &Demand) -> String {
+    match &row.behind {
+        None if row.reason == Some(DemandReason::Behind) => "other work".to_owned(),
+        None => "-".to_owned(),
+        Some(holder) => format!("{} {}", holder.kind, holder.name),
     }
 }
 
 /// Lists each distinct reason once, after the positions that have it.
-fn format_reasons(rows: &[Value]) -> String {
-    let mut positions: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+fn format_reasons(rows: &[Demand]) -> String {
+    let mut positions: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for row in rows {
-        let reason = format!("{} {}", to_text(&row["why"]), to_text(&row["remedy"]));
-        positions.entry(reason).or_default().push(row["position"].as_u64().unwrap_or_default());
+        let reason = format!("{} {}", row.why, row.remedy.as_deref().unwrap_or_default());
+        positions.entry(reason).or_default().push(row.position);
     }
     let mut reasons: Vec<_> = positions.iter().collect();
     reasons.sort_by_key(|(_, positions)| positions.first());
@@ -142,10 +139,11 @@ fn format_reasons(rows: &[Value]) -> String {
 }
 
 /// Returns a note if the page is not the whole list.
-pub(super) fn format_omitted(page: &Value) -> String {
-    let shown = items(&page["items"]).len() as u64;
-    match page["total"].as_u64() {
-        Some(total) if total > shown => format!("\n{shown} of {total} are shown; see --limit and --offset\n"),
+pub(super) fn format_omitted<T>(page: &Page<T>) -> String {
+    match page.items.len() {
+        shown if shown < page.total => {
+            format!("\n{shown} of {} are shown; see --limit and --offset\n", page.total)
+        }
         _ => String::new(),
     }
 }
@@ -170,9 +168,14 @@ mod tests {
             "resources": {"cpus": 8.0, "mem": 2048.0}, "since_ms": 0, "state": "claiming", "until_ms": 3_600_000,
             "why": "It claims.",
         });
-        let rows: Vec<_> = [claim].into_iter().chain((2..9).map(behind)).collect();
+        let complete = |row: serde_json::Value| {
+            let mut demand = json!(Demand::default());
+            demand.as_object_mut().unwrap().extend(row.as_object().unwrap().clone());
+            serde_json::from_value(demand).unwrap()
+        };
+        let items = [claim].into_iter().chain((2..9).map(behind)).map(complete).collect();
 
-        let text = format_page(&json!({"items": rows, "total": 9, "now_ms": 600_000}));
+        let text = format_page(&Page { items, total: 9 }, 600_000);
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         for expected in [
             "1 job train ml 4 (gang) cpus:8;mem:2GiB 10m claiming - 1970-01-01T01:00:00Z",

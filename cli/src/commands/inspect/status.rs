@@ -6,13 +6,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tepui_jobs_core::schedule::format_utc;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::text::format_count;
+use tepui_views::Verbatim;
+use tepui_views::cluster::{Cluster, MasterRow, MasterState, Overview, Problem, Severity};
 use tokio::time::{Instant, sleep};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::commands::work::drivers;
 use crate::output::{self, Format, format_fields, megabytes, quantity};
@@ -39,6 +42,14 @@ pub(crate) struct StatusArgs {
     client: ClientArgs,
 }
 
+/// The masters' two views. The JSON output has their keys.
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    cluster: Verbatim<Cluster>,
+    overview: Verbatim<Overview>,
+}
+
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
@@ -54,10 +65,11 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
         Box::pin(drivers::fetch(client, None, format)),
         Box::pin(fetch_report(&args.client, client))
     );
+    let is_healthy = report.as_ref().is_ok_and(|report| report.cluster.view.problems.is_empty());
     let (mut text, mut report) = match report {
         Ok(report) => {
             let has_warnings = drivers.as_ref().is_ok_and(|list| !list.driver_warnings.is_empty());
-            (format_report(&report, has_warnings), report)
+            (format_report(&report.cluster.view, &report.overview.view, has_warnings), json!(report))
         }
         Err(_) if drivers.is_err() => return drivers.map(|_| String::new()),
         Err(error) => {
@@ -78,7 +90,7 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
 
     let error = match drivers {
         Err(error) if !args.watch.watch => error,
-        _ if args.check && report["problems"] != json!([]) => anyhow::anyhow!("the cluster needs attention"),
+        _ if args.check && !is_healthy => anyhow::anyhow!("the cluster needs attention"),
         _ => return Ok(text),
     };
     // A closed pipe must not hide the failure.
@@ -86,26 +98,30 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
     Err(error)
 }
 
-async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Value> {
+async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Report> {
     let retry_until = Instant::now() + args.timeout / 2;
-    let read = |path| api::read_from_any(args, client, path);
-    let (mut report, mut overview) = tokio::try_join!(read(api::CLUSTER_PATH), read(OVERVIEW_PATH))?;
+    let read = || async {
+        let (cluster, overview) = tokio::try_join!(
+            api::read_from_any(args, client, api::CLUSTER_PATH),
+            api::read_from_any(args, client, OVERVIEW_PATH)
+        )?;
+        anyhow::Ok(Report { cluster, overview })
+    };
+    let mut report = read().await?;
 
     // A new leader needs a moment to learn whether there are problems.
-    while matches!(items(&report["problems"]), [only] if only["kind"] == "status_unknown")
+    while matches!(&report.cluster.view.problems[..], [only] if only.kind == "status_unknown")
         && Instant::now() < retry_until
     {
         sleep(RETRY_DELAY).await;
-        report = read(api::CLUSTER_PATH).await?;
-        overview = read(OVERVIEW_PATH).await?;
+        report = read().await?;
     }
 
     // Only the dashboard needs these keys.
-    for part in [&mut report, &mut overview] {
+    for part in [&mut report.cluster.json, &mut report.overview.json] {
         let part = part.as_object_mut().context("the master's response is not a JSON object")?;
         part.retain(|key, _| !matches!(key.as_str(), "now_ms" | "history" | "actions"));
     }
-    report["overview"] = overview;
     Ok(report)
 }
 
@@ -114,14 +130,15 @@ pub(crate) async fn describe_problems(client: &Client, format: Format, object: &
     if format == Format::Json {
         return String::new();
     }
-    let cluster = api::read(client, &api::with_query(api::CLUSTER_PATH, object)).await.unwrap_or_default();
-    format!("\n{}", format_problems(&cluster["problems"])).trim_end().to_owned()
+    let cluster: Cluster =
+        api::read(client, &api::with_query(api::CLUSTER_PATH, object)).await.unwrap_or_default();
+    format!("\n{}", format_problems(&cluster.problems)).trim_end().to_owned()
 }
 
 /// Returns the first line of a report without problems. A master's state changes before its problem opens.
-fn choose_headline(report: &Value, has_warnings: bool) -> &'static str {
-    let is_faulty = |master: &Value| matches!(master["state"].as_str(), Some("down" | "impaired"));
-    if items(&report["masters"]).iter().any(is_faulty) {
+fn choose_headline(report: &Cluster, has_warnings: bool) -> &'static str {
+    let is_faulty = |master: &MasterRow| matches!(master.state, MasterState::Down | MasterState::Impaired);
+    if report.masters.iter().any(is_faulty) {
         "A master is down or impaired; see below."
     } else if has_warnings {
         "Drivers have warnings; see below."
@@ -130,68 +147,59 @@ fn choose_headline(report: &Value, has_warnings: bool) -> &'static str {
     }
 }
 
-fn format_report(report: &Value, has_warnings: bool) -> String {
-    let mut text = format_problems(&report["problems"]);
+fn format_report(report: &Cluster, overview: &Overview, has_warnings: bool) -> String {
+    let mut text = format_problems(&report.problems);
     if text.is_empty() {
         text += choose_headline(report, has_warnings);
         text += "\n\n";
     }
-    if let Some(omitted @ 1..) = report["problems_omitted"].as_u64() {
+    if let omitted @ 1.. = report.problems_omitted {
         text += &format!("Not shown: {} of these kinds.\n\n", format_count(omitted, "more problem"));
     }
 
-    let masters: Vec<_> = items(&report["masters"]).iter().map(format_master).collect();
-    let overview = &report["overview"];
-    let format_share = |name: &str, format: fn(f64) -> String| {
-        let amounts = overview["allocated"][name]
-            .as_f64()
-            .zip(overview["total"][name].as_f64().filter(|total| *total > 0.0));
-        amounts
-            .map(|(used, total)| format!("{} of {} allocated", format(used), format(total)))
-            .unwrap_or_default()
+    let masters: Vec<_> = report.masters.iter().map(format_master).collect();
+    let Overview { allocated, total, .. } = overview;
+    let format_share = |used: f64, total: f64, format: fn(f64) -> String| {
+        if total > 0.0 { format!("{} of {} allocated", format(used), format(total)) } else { String::new() }
     };
 
     text + &format_fields(&[
         ("masters", masters.join(", ")),
-        ("agents", format!("{} of {} active", overview["active_agents"], overview["agents"])),
-        ("tasks", format!("{} of {} running", overview["running_tasks"], overview["tasks"])),
-        ("cpus", format_share("cpus", quantity)),
-        ("mem", format_share("mem", megabytes)),
-        ("gpus", format_share("gpus", quantity)),
+        ("agents", format!("{} of {} active", overview.active_agents, overview.agents)),
+        ("tasks", format!("{} of {} running", overview.running_tasks, overview.tasks)),
+        ("cpus", format_share(allocated.cpus, total.cpus, quantity)),
+        ("mem", format_share(allocated.mem, total.mem, megabytes)),
+        ("gpus", format_share(allocated.gpus, total.gpus, quantity)),
     ])
 }
 
-fn format_master(master: &Value) -> String {
-    let state =
-        if master["unreachable"] == true { "unreachable".to_owned() } else { to_text(&master["state"]) };
-    format!("{} {state}", master["node_id"])
+fn format_master(master: &MasterRow) -> String {
+    let state = if master.unreachable { "unreachable".to_owned() } else { master.state.to_string() };
+    format!("{} {state}", master.node_id)
 }
 
 /// Formats a list of problems, each followed by an empty line.
-pub(crate) fn format_problems(problems: &Value) -> String {
-    let format_problem = |problem: &Value| {
+pub(crate) fn format_problems(problems: &[Problem]) -> String {
+    let format_problem = |problem: &Problem| {
         format_fields(&[
             (
-                if problem["severity"] == "critical" { "CRITICAL" } else { "WARNING" },
-                to_text(&problem["what"]),
+                if problem.severity == Severity::Critical { "CRITICAL" } else { "WARNING" },
+                problem.what.clone(),
             ),
-            ("  since", problem["since_ms"].as_u64().map(format_utc).unwrap_or_default()),
+            ("  since", problem.since_ms.map(format_utc).unwrap_or_default()),
             ("  host", format_host(problem)),
-            ("  why", to_text(&problem["why"])),
-            ("  fix", to_text(&problem["remedy"])),
-            ("  run", to_text(&problem["command"])),
-            (
-                "  see",
-                problem["anchor"].as_str().map(|anchor| format!("{GUIDE}#{anchor}")).unwrap_or_default(),
-            ),
+            ("  why", problem.why.clone()),
+            ("  fix", problem.remedy.clone()),
+            ("  run", problem.command.clone()),
+            ("  see", format!("{GUIDE}#{}", problem.anchor)),
         ]) + "\n"
     };
-    items(problems).iter().map(format_problem).collect()
+    problems.iter().map(format_problem).collect()
 }
 
-fn format_host(problem: &Value) -> String {
-    let host = problem["host"].as_str().unwrap_or_default();
-    match problem["cause"].as_str() {
+fn format_host(problem: &Problem) -> String {
+    let host = problem.host.as_deref().unwrap_or_default();
+    match problem.cause.as_deref() {
         None | Some("unknown") => host.to_owned(),
         Some(cause) => format!("{host} ({cause})"),
     }
@@ -204,8 +212,13 @@ mod tests {
     #[test]
     fn the_headline_does_not_contradict_the_state_of_a_master() {
         for (state, is_healthy) in [("standby", true), ("down", false), ("impaired", false)] {
-            let report = json!({"problems": [], "masters": [{"node_id": 2, "state": state}]});
-            assert_eq!(format_report(&report, false).starts_with("No problems.\n\n"), is_healthy);
+            let master = json!({"node_id": 2, "api": "m2:5050", "voter": true, "state": state});
+            let report =
+                Cluster { masters: vec![serde_json::from_value(master).unwrap()], ..Cluster::default() };
+            assert_eq!(
+                format_report(&report, &Overview::default(), false).starts_with("No problems.\n\n"),
+                is_healthy
+            );
         }
     }
 }

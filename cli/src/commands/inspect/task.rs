@@ -2,14 +2,16 @@
 
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
+use tepui_views::tasks::Task;
+use tepui_views::{Detail, Verbatim};
 
 use super::status::format_problems;
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::resources::format_resources;
 use crate::output::task::{agent_id, format_health, framework_id, task_id};
@@ -45,8 +47,7 @@ pub(crate) async fn kill(args: TaskArgs) -> anyhow::Result<ExitCode> {
         task.state().as_str_name()
     );
 
-    let action = json!({"action": "kill", "kind": "task", "id": id, "parent": framework});
-    if let Err(error) = api::post_once(&client, "/tepui/v1/actions", action.to_string().into()).await {
+    if let Err(error) = api::kill_task(&client, framework, id).await {
         return Err(api::explain_if_too_old(&client, error).await.context(format!("kill task {id}")));
     }
 
@@ -63,43 +64,42 @@ pub(crate) async fn describe(args: TaskArgs) -> anyhow::Result<ExitCode> {
     let (client, task) = args.find().await?;
     let path =
         api::with_query("/tepui/v1/view/task", &[("parent", framework_id(&task)), ("id", task_id(&task))]);
-    match api::read(&client, &path).await {
-        Ok(detail) => output::print(args.client.output, &detail, || format_task(&task, &detail))?,
+    match api::read::<Verbatim<Detail<Task>>>(&client, &path).await {
+        Ok(detail) => output::print(args.client.output, &detail, || format_task(&task, &detail.view))?,
         Err(error) => return Err(api::explain_if_too_old(&client, error).await),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn format_task(task: &v1::Task, detail: &Value) -> String {
-    let field = |key: &str| to_text(&detail[key]);
-    let ports = items(&detail["ports"]).iter().map(|port| match port["name"].as_str() {
-        Some(name) => format!("{} ({name})", port["port"]),
-        None => port["port"].to_string(),
+fn format_task(task: &v1::Task, detail: &Detail<Task>) -> String {
+    let Task { row, user, image, executor_id, labels, statuses, .. } = &detail.object;
+    let field = |text: &Option<String>| text.clone().unwrap_or_default();
+    let ports = row.ports.iter().map(|port| match &port.name {
+        Some(name) => format!("{} ({name})", port.port),
+        None => port.port.to_string(),
     });
-    let labels = detail["labels"].as_object().into_iter().flatten();
-    let labels = labels.map(|(key, value)| format!("{key}={}", to_text(value)));
+    let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
     let fields = format_fields(&[
         ("task", task_id(task).to_owned()),
         ("name", task.name().to_owned()),
         ("state", task.state().as_str_name().to_owned()),
         ("health", format_health(task).to_owned()),
-        ("framework", format!("{} ({})", field("framework_name"), framework_id(task))),
-        ("agent", format!("{} ({})", field("hostname"), agent_id(task))),
+        ("framework", format!("{} ({})", field(&row.framework_name), framework_id(task))),
+        ("agent", format!("{} ({})", field(&row.hostname), agent_id(task))),
         ("ports", ports.collect::<Vec<_>>().join(", ")),
         ("resources", format_resources(&Resources::from_proto(&task.resources).unwrap_or_default())),
-        ("role", field("role")),
-        ("user", field("user")),
-        ("image", field("image")),
-        ("command", field("command")),
-        ("executor", field("executor_id")),
+        ("role", field(&row.role)),
+        ("user", field(user)),
+        ("image", field(image)),
+        ("executor", field(executor_id)),
         ("labels", labels.collect::<Vec<_>>().join(", ")),
     ]);
 
     let mut events = Table::new(["TIME", "STATE", "REASON", "MESSAGE"], "no status updates yet");
-    for status in items(&detail["statuses"]) {
-        let [state, reason, message] = ["state", "reason", "message"].map(|key| to_text(&status[key]));
-        let time = format_utc(status["at_ms"].as_u64().unwrap_or_default());
-        events.row([time, state, reason.trim_start_matches("REASON_").to_owned(), message]);
+    for status in statuses {
+        let time = format_utc(status.at_ms.unwrap_or_default());
+        let reason = field(&status.reason).trim_start_matches("REASON_").to_owned();
+        events.row([time, status.state.clone(), reason, field(&status.message)]);
     }
-    format!("{fields}\n{}{}", format_problems(&detail["problems"]), events.render())
+    format!("{fields}\n{}{}", format_problems(&detail.problems), events.render())
 }

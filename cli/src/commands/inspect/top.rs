@@ -2,11 +2,12 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
 use tepui_sdk::operator::Client;
 use tepui_std_ext::text::format_count;
+use tepui_views::Verbatim;
+use tepui_views::tasks::{TopAgent, TopPage, TopTask};
 
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::{self, Table, megabytes, quantity};
 use crate::resolve;
@@ -56,62 +57,65 @@ pub(crate) async fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
         path = api::with_query(&path, &[("framework_id", &resolve::find_framework(&client, wanted).await?)]);
     }
 
-    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client, &path, sort))).await
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client, &path))).await
 }
 
-async fn render(args: &TopArgs, client: &Client, path: &str, sort: &str) -> anyhow::Result<String> {
-    let top = match api::read(client, path).await {
-        Ok(top) => top,
+async fn render(args: &TopArgs, client: &Client, path: &str) -> anyhow::Result<String> {
+    let response: Verbatim<TopPage> = match api::read(client, path).await {
+        Ok(response) => response,
         Err(error) => return Err(api::explain_if_too_old(client, error).await),
     };
 
-    let cpus = |value: &Value| value.as_f64().map_or("-".to_owned(), quantity);
-    let mem =
-        |value: &Value, per_mib: f64| value.as_f64().map_or("-".to_owned(), |mem| megabytes(mem / per_mib));
+    let top = &response.view;
+    let cpus = |cpus: Option<f64>| cpus.map_or("-".to_owned(), quantity);
+    let mem = |mib: Option<f64>| mib.map_or("-".to_owned(), megabytes);
+    let to_mib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / MIB);
     let (table, total) = if args.kind == "agents" {
         let mut table = Table::new(
             ["AGENT", "HOST", "CPUS", "ALLOCATED", "TOTAL", "MEM", "ALLOCATED", "TOTAL"],
             "no agents",
         );
-        let mut agents: Vec<_> = items(&top["agents"]).iter().collect();
-        agents.sort_by(|a, b| b[sort].as_f64().unwrap_or(-1.0).total_cmp(&a[sort].as_f64().unwrap_or(-1.0)));
-        for agent in agents.iter().take(args.limit.into()) {
+        let mut agents: Vec<_> = top.agents.iter().collect();
+        let get_use =
+            |agent: &TopAgent| if args.sort == "mem" { to_mib(agent.mem_bytes) } else { agent.cpus_used };
+        agents.sort_by(|a, b| get_use(b).unwrap_or(-1.0).total_cmp(&get_use(a).unwrap_or(-1.0)));
+        for TopAgent { row, cpus_used, mem_bytes } in agents.iter().take(args.limit.into()) {
             table.row([
-                to_text(&agent["agent_id"]),
-                to_text(&agent["hostname"]),
-                cpus(&agent["cpus_used"]),
-                cpus(&agent["allocated"]["cpus"]),
-                cpus(&agent["total"]["cpus"]),
-                mem(&agent["mem_bytes"], MIB),
-                mem(&agent["allocated"]["mem"], 1.0),
-                mem(&agent["total"]["mem"], 1.0),
+                row.agent_id.clone(),
+                row.hostname.clone(),
+                cpus(*cpus_used),
+                cpus(row.allocated.get("cpus").copied()),
+                cpus(row.total.get("cpus").copied()),
+                mem(to_mib(*mem_bytes)),
+                mem(row.allocated.get("mem").copied()),
+                mem(row.total.get("mem").copied()),
             ]);
         }
         (table, agents.len())
     } else {
         let mut table =
             Table::new(["TASK", "HOST", "CPUS", "LIMIT", "MEM", "LIMIT", "NOTE"], "no running tasks");
-        for task in items(&top["items"]) {
+        for TopTask { row, usage, cpus_used } in &top.page.items {
             table.row([
-                to_text(&task["task_id"]),
-                to_text(&task["hostname"]),
-                cpus(&task["cpus_used"]),
-                cpus(&task["cpus_limit"]),
-                mem(&task["mem_bytes"], MIB),
-                mem(&task["mem_limit_bytes"], MIB),
-                if task["shared"] == true { "whole executor" } else { "" }.to_owned(),
+                row.task_id.clone(),
+                row.hostname.clone().unwrap_or_default(),
+                cpus(*cpus_used),
+                cpus(usage.cpus_limit),
+                mem(to_mib(usage.mem_bytes)),
+                mem(to_mib(usage.mem_limit_bytes)),
+                if usage.shared { "whole executor" } else { "" }.to_owned(),
             ]);
         }
-        (table, top["total"].as_u64().unwrap_or_default() as usize)
+        (table, top.page.total)
     };
 
-    let mut notes: Vec<_> = items(&top["errors"]).iter().map(|error| ("warning:", to_text(error))).collect();
-    if let Some(omitted @ 1..) = top["agents_omitted"].as_u64() {
+    let mut notes: Vec<_> = top.errors.iter().map(|error| ("warning:", error.clone())).collect();
+    if let omitted @ 1.. = top.agents_omitted {
         let agents = format_count(omitted, "agent");
         notes.push(("warning:", format!("the sample omits {agents}; use --agent or --framework")));
     }
     if total > table.len() {
         notes.push(("note:", format!("{} of {total} are shown; see --limit", table.len())));
     }
-    output::render(args.client.output, &top, || table.render() + &output::format_fields(&notes))
+    output::render(args.client.output, &response, || table.render() + &output::format_fields(&notes))
 }

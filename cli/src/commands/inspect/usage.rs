@@ -2,12 +2,13 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
 use tepui_jobs_core::schedule::format_utc;
 use tepui_sdk::operator::Client;
+use tepui_views::Verbatim;
+use tepui_views::roles::RoleUsagePage;
 
 use super::queue::format_omitted;
-use crate::api::{self, items, to_text};
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 use crate::watch::WatchFlag;
@@ -55,32 +56,31 @@ pub(crate) async fn run(args: UsageArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn render(args: &UsageArgs, client: &Client, path: &str) -> anyhow::Result<String> {
-    let page = api::read_list(client, path).await?;
+    let page: Verbatim<RoleUsagePage> = api::read_list(client, path).await?;
     anyhow::ensure!(
-        page["counted"] != false,
+        page.view.counted,
         "usage is not counted until all masters are upgraded (`tepui version` shows their builds)"
     );
-    output::render(args.client.output, &page, || format_page(&page))
+    output::render(args.client.output, &page, || format_page(&page.view))
 }
 
-fn format_page(page: &Value) -> String {
-    let format_hours = |hours: &Value| format!("{:.3}", hours.as_f64().unwrap_or_default());
-    let format_time = |time_ms: &Value| format_utc(time_ms.as_u64().unwrap_or_default());
+fn format_page(RoleUsagePage { page, as_of_ms, .. }: &RoleUsagePage) -> String {
+    let format_hours = |hours: f64| format!("{hours:.3}");
 
     let mut table = Table::new(["ROLE", "CPU-HOURS", "GIB-HOURS", "GPU-HOURS", "SINCE"], "no usage");
-    for row in items(&page["items"]) {
+    for row in &page.items {
         table.row([
-            to_text(&row["role"]),
-            format_hours(&row["cpu_hours"]),
-            format_hours(&row["mem_gib_hours"]),
-            format_hours(&row["gpu_hours"]),
-            format_time(&row["since_ms"]),
+            row.role.clone(),
+            format_hours(row.cpu_hours),
+            format_hours(row.mem_gib_hours),
+            format_hours(row.gpu_hours),
+            format_utc(row.since_ms),
         ]);
     }
 
     let mut text = table.render();
     if !table.is_empty() {
-        text += &format!("\ncounted until {}\n", format_time(&page["as_of_ms"]));
+        text += &format!("\ncounted until {}\n", format_utc(*as_of_ms));
     }
     text + &format_omitted(page)
 }

@@ -11,11 +11,12 @@ use tepui_raft_store::NodeId;
 use tepui_scheduler_core::{Change, Registry};
 use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::sync::lock;
+use tepui_views::live as objects;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::{objects, render};
+use super::render;
 use crate::replication::applied_state::{AppliedState, ChangeFeed};
 use crate::replication::replica::Replica;
 use crate::replication::role::Role;
@@ -337,7 +338,7 @@ impl EventHub {
         chunks.finish()
     }
 
-    /// Returns the keys of a snapshot: all objects, except that the number of tasks is capped.
+    /// Returns the keys of a snapshot: all except that the number of tasks is capped.
     fn keys(&self, view: &ReadView) -> Vec<Change> {
         let registry = &view.registry;
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();

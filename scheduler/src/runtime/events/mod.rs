@@ -10,7 +10,6 @@
 //! ```
 
 mod hub;
-mod objects;
 mod render;
 
 pub(crate) use hub::{EventHub, Parts};

@@ -15,8 +15,8 @@ use tepui_scheduler_core::registry::{
     AgentRecord, DriverRecord, FrameworkRecord, RegisterRecord, TaskRecord,
 };
 use tepui_scheduler_core::{Change, Registry};
+use tepui_views::live as objects;
 
-use super::objects;
 use crate::view;
 use crate::view::agents::{ConnectionState, connection_state};
 use crate::view::amounts::{scalars, split_revocable};
@@ -33,11 +33,12 @@ pub(super) fn event(name: &str, data: &impl Display) -> String {
 
 /// Renders an object, or its removal if `object` is `None`.
 pub(super) fn object<T: Serialize>(kind: &'static str, id: &str, object: Option<T>) -> Bytes {
-    let data = serde_json::to_string(&objects::Event { kind, id, object }).unwrap_or_else(|error| {
-        // Only a non-string map key can fail, and there is none. One object must not end the stream.
-        tracing::warn!(kind, id, %error, "failed to render an event");
-        "{}".to_owned()
-    });
+    let data =
+        serde_json::to_string(&objects::Event { kind, id: id.into(), object }).unwrap_or_else(|error| {
+            // Only a non-string map key can fail, and there is none. One object must not end the stream.
+            tracing::warn!(kind, id, %error, "failed to render an event");
+            "{}".to_owned()
+        });
     event("object", &data).into()
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use tepui_scheduler::RejoinRequest;
 use tepui_tls::JoinToken;
+use tepui_views::cluster::MasterEndpoint;
 
 use crate::output;
 
@@ -71,8 +72,7 @@ pub(crate) async fn run(args: RejoinArgs) -> anyhow::Result<ExitCode> {
 
 async fn is_running(work_dir: &Path) -> bool {
     let endpoint = std::fs::read(work_dir.join("endpoint.json")).unwrap_or_default();
-    let endpoint: serde_json::Value = serde_json::from_slice(&endpoint).unwrap_or_default();
-    let Some(address) = endpoint["api"].as_str() else { return false };
+    let Ok(MasterEndpoint { api, .. }) = serde_json::from_slice(&endpoint) else { return false };
 
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(api)).await, Ok(Ok(_)))
 }
