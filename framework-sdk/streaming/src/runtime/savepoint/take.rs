@@ -7,7 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
 use tepui_sdk::operator::Client;
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::{Instant, sleep};
@@ -26,6 +28,31 @@ const MAX_ATTEMPTS: u32 = 20;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that the output is published.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The part of a register that says what is published. Reading it needs none of the spilled files.
+#[derive(Deserialize)]
+struct Publication {
+    committed: CommittedBatch,
+    #[serde(default)]
+    published: bool,
+    waiting_output: Option<RolledOutput>,
+}
+
+#[derive(Deserialize)]
+struct CommittedBatch {
+    batch: u64,
+}
+
+#[derive(Deserialize)]
+struct RolledOutput {
+    closed: Option<IgnoredAny>,
+}
+
+/// The report of a stalled driver that has published a batch.
+#[derive(Deserialize)]
+struct StallReport {
+    published: u64,
+}
 
 /// Like [`take`], for a job that was submitted to the masters of `client`. It also reads a checkpoint in the cluster,
 /// for which it needs a multi-threaded runtime.
@@ -52,16 +79,15 @@ async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError
 
 /// Returns a job's register, with its last batch marked as published if a stalled driver has reported that.
 pub(crate) fn apply_stall_report(stored: &[u8], stall: &[u8]) -> Vec<u8> {
-    let stall: Value = serde_json::from_slice(stall).unwrap_or_default();
-    let mut register: Value = serde_json::from_slice(stored).unwrap_or_default();
-    // A stop closes rolled files without a new batch.
-    let has_closed_files = !register["waiting_output"]["closed"].is_null();
-    if !has_closed_files
-        && stall["published"].is_u64()
-        && stall["published"] == register["committed"]["batch"]
+    if let Ok(stall) = serde_json::from_slice::<StallReport>(stall)
+&& let Ok(register) = serde_json::from_slice::<Publication>(stored)
+&& stall.published == register.committed.batch
+        // A stop closes rolled files without a new batch.
+&& register.waiting_output.is_none_or(|output| output.closed.is_none())
+&& let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(stored)
     {
-        register["published"] = true.into();
-        return register.to_string().into_bytes();
+        fields.insert("published".to_owned(), true.into());
+        return Value::Object(fields).to_string().into_bytes();
     }
     stored.to_vec()
 }
@@ -206,9 +232,8 @@ fn copy_files(
 /// Returns whether the register shows that `batch` is published. A batch is always published before the next is
 /// committed.
 fn is_published(register: &[u8], batch: u64) -> bool {
-    let register: Value = serde_json::from_slice(register).unwrap_or_default();
-    let committed = register["committed"]["batch"].as_u64().unwrap_or_default();
-    committed > batch || (committed == batch && register["published"] == true)
+    let Ok(Publication { committed, published, .. }) = serde_json::from_slice(register) else { return false };
+    committed.batch > batch || (committed.batch == batch && published)
 }
 
 /// An incomplete savepoint in a hidden temporary directory, which is removed on drop unless finished.

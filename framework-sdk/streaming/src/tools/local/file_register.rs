@@ -87,8 +87,13 @@ impl RegisterStore for &FileRegister {
         match key {
             TABLE_KEY => replace_file(&self.dir.path, TABLE_FILE, &value).map_err(store_error)?,
             WAITING_KEY => {
-                let note: serde_json::Value = serde_json::from_slice(&value).unwrap_or_default();
-                self.current().waiting_for = note["for"].as_str().map(str::to_owned);
+                #[derive(serde::Deserialize)]
+                struct Stall {
+                    r#for: String,
+                }
+
+                self.current().waiting_for =
+                    serde_json::from_slice(&value).ok().map(|stall: Stall| stall.r#for);
             }
             // Only the dashboard of a cluster reads the history of batches.
             _ => {}

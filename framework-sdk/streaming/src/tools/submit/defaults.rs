@@ -1,7 +1,7 @@
 //! The default role and Unix user of a submitter, who may usually use neither the role `*` nor the agents' user.
 
 use anyhow::Context;
-use serde_json::Value;
+use serde::Deserialize;
 use tepui_sdk::leader_call::{CallError, Repeat};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
@@ -16,6 +16,15 @@ use super::job_of;
 pub struct SubmitterDefaults {
     pub role: Option<String>,
     pub user: Option<String>,
+}
+
+/// The response of `whoami`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Identity {
+    preset: Option<String>,
+    roles: Vec<String>,
+    unix_users: Vec<String>,
 }
 
 /// Returns the defaults of the client's user.
@@ -36,22 +45,20 @@ pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults>
 pub async fn fetch_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults> {
     let request = Request::get("/tepui/v1/auth/whoami");
     let deadline = client.deadline();
-    let identity: Value = match Box::pin(client.caller().call(&request, Repeat::Idempotent, deadline)).await {
-        // The submission itself reports a problem with the credentials.
-        Err(CallError::Refused { .. }) => Value::Null,
-        response => {
-            serde_json::from_slice(&response.context("look up the user")?.body).context("look up the user")?
-        }
-    };
+    let identity: Identity =
+        match Box::pin(client.caller().call(&request, Repeat::Idempotent, deadline)).await {
+            // The submission itself reports a problem with the credentials.
+            Err(CallError::Refused { .. }) => return Ok(SubmitterDefaults::default()),
+            response => serde_json::from_slice(&response.context("look up the user")?.body)
+                .context("look up the user")?,
+        };
 
-    let first = |key: &str| {
-        if identity["preset"] != "submitter" {
-            return None;
-        }
-        let names = identity[key].as_array()?;
-        names.iter().filter_map(Value::as_str).find(|name| !name.ends_with("/%")).map(str::to_owned)
-    };
-    Ok(SubmitterDefaults { role: first("roles"), user: first("unix_users") })
+    if identity.preset.as_deref() != Some("submitter") {
+        return Ok(SubmitterDefaults::default());
+    }
+
+    let first = |names: Vec<String>| names.into_iter().find(|name| !name.ends_with("/%"));
+    Ok(SubmitterDefaults { role: first(identity.roles), user: first(identity.unix_users) })
 }
 
 /// Gives the defaults of the client's user to a driver that has no role or no Unix user, and to its job.

@@ -4,6 +4,7 @@
 //! changes it.
 
 use anyhow::Context;
+use serde::Deserialize;
 use tepui_proto::MediaType;
 use tepui_proto::resources::Resources;
 use tepui_sdk::leader_call::Repeat;
@@ -33,6 +34,17 @@ pub enum PreviousSettings {
     Reset,
 }
 
+#[derive(Deserialize)]
+struct StoredSecret {
+    role: String,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Permission {
+    allowed: bool,
+}
+
 /// Completes a result of [`super::driver_spec`] with the settings of the previous submission, if there is one, and then
 /// with `defaults`. Returns warnings. Change the driver's own settings afterwards.
 ///
@@ -60,17 +72,15 @@ async fn find_deleted_secrets<'a>(client: &Client, spec: &'a DriverSpec) -> Opti
     if !names.is_empty() {
         let request = Request::get("/tepui/v1/secrets");
         let response = client.caller().call(&request, Repeat::Idempotent, client.deadline()).await.ok()?;
-        let stored: Vec<serde_json::Value> = serde_json::from_slice(&response.body).ok()?;
+        let stored: Vec<StoredSecret> = serde_json::from_slice(&response.body).ok()?;
 
         // The list is also empty for a user who may use the role's secrets, but not list them.
-        if stored.iter().all(|secret| secret["role"] != spec.role())
+        if stored.iter().all(|secret| secret.role != spec.role())
             && !Box::pin(may_list_secrets(client, spec.role())).await?
         {
             return None;
         }
-        names.retain(|name| {
-            !stored.iter().any(|secret| secret["role"] == spec.role() && secret["name"] == *name)
-        });
+        names.retain(|name| !stored.iter().any(|secret| secret.role == spec.role() && secret.name == *name));
     }
     Some(names)
 }
@@ -79,7 +89,7 @@ async fn may_list_secrets(client: &Client, role: &str) -> Option<bool> {
     let question = serde_json::json!({ "action": "list_secrets", "object": role });
     let request = Request::post("/tepui/v1/auth/can-i", MediaType::Json, question.to_string().into());
     let response = client.caller().call(&request, Repeat::Idempotent, client.deadline()).await.ok()?;
-    serde_json::from_slice::<serde_json::Value>(&response.body).ok()?["allowed"].as_bool()
+    Some(serde_json::from_slice::<Permission>(&response.body).ok()?.allowed)
 }
 
 fn merge(
