@@ -1,6 +1,7 @@
 //! Repository rules that a linter cannot express. `CONTRIBUTING.md` explains them.
 
 mod cli_reference;
+mod connectors;
 mod http_clients;
 mod language;
 mod layers;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::{files, is_code};
 
-fn is_product_file(path: &Path) -> bool {
+pub(crate) fn is_product_file(path: &Path) -> bool {
     let is_test_name = |name: &str| matches!(name, "tests" | "testing") || name.ends_with("_tests");
     !path.with_extension("").iter().any(|name| is_test_name(&name.to_string_lossy()))
 }

@@ -680,7 +680,7 @@ mod tests {
         let text = "name = 'a'\ncheckpoint.path = '.'\nsink.kind = 'stdout'\n\
                     source = { kind = 'http', listen = '127.0.0.1:0', columns = [{ name = 'n' }] }";
         let job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
-        let Input::Received(receiver) = &job.source.input else { panic!("the job has no receivers") };
+        let receiver = job.source.receiver().unwrap();
 
         let outage = WalEnumerator::new(&job, receiver).check_availability().await;
         assert!(outage.unwrap().contains("receivers"));
