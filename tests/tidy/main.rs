@@ -3,6 +3,7 @@
 mod cli_reference;
 mod connectors;
 mod http_clients;
+mod keys;
 mod language;
 mod layers;
 mod manual;

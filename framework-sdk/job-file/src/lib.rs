@@ -1,8 +1,9 @@
-//! Typed TOML reader that the job files of streams, services and batch jobs share.
+//! Declarations of keys, and the typed TOML reader that the job files of streams, services and batch jobs share.
 
 pub mod json;
+pub mod keys;
+pub mod scope;
 pub mod section;
-pub mod trace;
 pub mod units;
 
 use std::fmt;

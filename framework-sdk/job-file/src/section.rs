@@ -1,5 +1,10 @@
 //! Typed reader for one table of a TOML document. Records every problem under its full key, and finally reports unread
 //! keys as unknown.
+//!
+//! Types, bounds and defaults come from the [declarations](crate::keys). An `optional_` method returns `None` for a
+//! value that is absent or invalid. Its counterpart returns the default then or, without one, the type's least value.
+//!
+//! Reading a key that is not declared with that type is a bug, and panics.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,13 +12,25 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
-use crate::trace::{self, Request};
+use crate::keys::{Key, KeyGroup, Kind, ValueType};
+use crate::scope::Scope;
 use crate::{Problem, units};
+
+/// Finds the type of a key that matches a pattern, and returns what the pattern binds.
+macro_rules! declared {
+    ($section:ident, $key:ident, $pattern:pat => $bound:expr) => {
+        $section.find_type($key, |found| match found {
+            $pattern => Some($bound),
+            _ => None,
+        })
+    };
+}
 
 /// A table being read, and the list that collects its problems.
 pub struct Section<'a> {
     path: String,
     table: Table,
+    scope: Scope,
     /// The keys that readers asked for. An unknown key may be a misspelling of one.
     known_keys: RefCell<BTreeSet<String>>,
     /// Follows "unknown key" if no known key is close.
@@ -22,8 +39,16 @@ pub struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    pub fn root(table: Table, problems: &'a mut Vec<Problem>) -> Self {
-        Self { path: String::new(), table, known_keys: RefCell::default(), unknown_key_hint: "", problems }
+    pub fn root(table: Table, keys: &[KeyGroup], problems: &'a mut Vec<Problem>) -> Self {
+        let scope = Scope::new(keys);
+        Self {
+            path: String::new(),
+            table,
+            scope,
+            known_keys: RefCell::default(),
+            unknown_key_hint: "",
+            problems,
+        }
     }
 
     /// Sets the remedy for an unknown key that resembles no other, in this table and those below it.
@@ -49,37 +74,52 @@ impl<'a> Section<'a> {
     }
 
     pub fn has(&self, key: &str) -> bool {
-        self.note(key, Request::Presence);
         self.known_keys.borrow_mut().insert(key.to_owned());
         self.table.contains_key(key)
     }
 
     /// Returns a value without reading it, for a key that has several forms.
     pub fn peek(&self, key: &str) -> Option<&Value> {
-        self.note(key, Request::Peek);
         self.table.get(key)
     }
 
-    fn note(&self, key: &str, request: Request) {
-        trace::note(&self.path, key, request);
+    fn find_declaration(&self, key: &str) -> &'static Key {
+        self.scope.find(key).unwrap_or_else(|| panic!("the key `{}` is not declared", self.full_key(key)))
     }
 
-    /// Every value is read through this function, so no key can be missing from the trace.
-    fn take(&mut self, key: &str, request: Request) -> Option<Value> {
-        self.note(key, request);
+    fn find_type<T>(&self, key: &str, select: fn(ValueType) -> Option<T>) -> T {
+        let found = self.find_declaration(key).types().iter().copied().find_map(select);
+        found.unwrap_or_else(|| panic!("the key `{}` is declared with another type", self.full_key(key)))
+    }
+
+    fn find_default<T>(&self, key: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        let default = parse(self.find_declaration(key).default?);
+        assert!(default.is_some(), "the default of `{}` does not have its type", self.full_key(key));
+        default
+    }
+
+    fn take(&mut self, key: &str) -> Option<Value> {
         self.known_keys.get_mut().insert(key.to_owned());
         self.table.remove(key)
     }
 
+    fn take_as<T>(&mut self, key: &str, expected: &str, convert: fn(&Value) -> Option<T>) -> Option<T> {
+        let value = self.take(key)?;
+        let converted = convert(&value);
+        if converted.is_none() {
+            self.report(key, format!("expected {expected}, found {}", value.type_str()));
+        }
+        converted
+    }
+
     /// Returns the keys that have not been read yet.
     pub fn unread_keys(&self) -> Vec<String> {
-        self.note("", Request::Keys);
         self.table.keys().cloned().collect()
     }
 
     /// Reads the sub-table `key`. A missing table reads as empty, so that its required keys are reported.
     pub fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
-        let table = match self.take(key, Request::Table) {
+        let table = match self.take(key) {
             None => Table::new(),
             Some(Value::Table(table)) => table,
             Some(other) => {
@@ -88,9 +128,20 @@ impl<'a> Section<'a> {
             }
         };
 
+        self.read_table(self.full_key(key), table, self.scope.enter(key), read)
+    }
+
+    fn read_table<T>(
+        &mut self,
+        path: String,
+        table: Table,
+        scope: Scope,
+        read: impl FnOnce(&mut Section<'_>) -> T,
+    ) -> T {
         let mut section = Section {
-            path: self.full_key(key),
+            path,
             table,
+            scope,
             known_keys: RefCell::default(),
             unknown_key_hint: self.unknown_key_hint,
             problems: self.problems,
@@ -122,13 +173,9 @@ impl<'a> Section<'a> {
     }
 
     /// Reads an array of tables. A missing array reads as empty.
-    pub fn sections<T>(
-        &mut self,
-        key: &str,
-        limit: usize,
-        mut read: impl FnMut(&mut Section<'_>) -> T,
-    ) -> Vec<T> {
-        let items = match self.take(key, Request::Tables { limit }) {
+    pub fn sections<T>(&mut self, key: &str, mut read: impl FnMut(&mut Section<'_>) -> T) -> Vec<T> {
+        let limit = declared!(self, key, ValueType::Tables(limit) => limit);
+        let items = match self.take(key) {
             None => Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
@@ -149,40 +196,20 @@ impl<'a> Section<'a> {
                 continue;
             };
 
-            let mut section = Section {
-                path,
-                table,
-                known_keys: RefCell::default(),
-                unknown_key_hint: self.unknown_key_hint,
-                problems: self.problems,
-            };
-            results.push(read(&mut section));
-            section.finish();
+            results.push(self.read_table(path, table, self.scope.enter(key), &mut read));
         }
         results
     }
 
     pub fn optional_text(&mut self, key: &str) -> Option<String> {
-        self.take_text(key, Request::Text)
-    }
-
-    fn take_text(&mut self, key: &str, request: Request) -> Option<String> {
-        match self.take(key, request)? {
-            Value::String(text) => Some(text),
-            other => {
-                self.report(key, format!("expected a string, found {}", other.type_str()));
-                None
-            }
-        }
+        // Most types can be written as a string, so any declaration will do.
+        self.find_declaration(key);
+        self.take_as(key, "a string", |value| value.as_str().map(str::to_owned))
     }
 
     /// Reads a required, non-empty string. Returns an empty string after recording a problem.
     pub fn text(&mut self, key: &str) -> String {
         let present = self.has(key);
-        if !present {
-            self.note(key, Request::Required);
-        }
-
         match self.optional_text(key) {
             Some(text) if !text.is_empty() => return text,
             Some(_) => self.report(key, "must not be empty"),
@@ -192,24 +219,51 @@ impl<'a> Section<'a> {
         String::new()
     }
 
-    /// Reads one of `choices`. A missing key yields `default`, or a problem if there is no default.
-    pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)], default: Option<T>) -> T {
-        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        match self.choose(key, &names, default.is_none()) {
-            Some(index) => choices[index].1,
-            None => default.unwrap_or(choices[0].1),
+    /// Reads a string that has a default.
+    pub fn text_or_default(&mut self, key: &str) -> String {
+        let default = self.find_declaration(key).default.unwrap_or("");
+        self.optional_text(key).unwrap_or_else(|| default.to_owned())
+    }
+
+    /// Reads a string, a number or a boolean as text.
+    pub fn optional_scalar(&mut self, key: &str) -> Option<String> {
+        match self.peek(key) {
+            Some(&Value::Integer(number)) => self.optional_number(key).map(|_| number.to_string()),
+            Some(Value::Float(_)) => Some(self.optional_number(key).unwrap_or(0.0).to_string()),
+            Some(Value::Boolean(_)) => Some(self.boolean(key).to_string()),
+            _ => self.optional_text(key),
         }
     }
 
+    /// Reads the table's kind, whose keys can be read from then on. An invalid kind reads as the first.
+    pub fn kind<R: Copy>(&mut self, key: &str, kinds: &[Kind<R>]) -> R {
+        let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
+        let kind = &kinds[self.choose(key, &names).unwrap_or(0)];
+        self.scope.add(kind.keys);
+        kind.reader
+    }
+
+    pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> T {
+        let default = self.find_default(key, |text| choices.iter().position(|(name, _)| *name == text));
+        self.optional_choice(key, choices).unwrap_or(choices[default.unwrap_or(0)].1)
+    }
+
+    /// Reads one of `choices`, which are the declared ones or some of them.
+    pub fn optional_choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> Option<T> {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        self.choose(key, &names).map(|index| choices[index].1)
+    }
+
     /// Returns the index of the value among `names`.
-    fn choose(&mut self, key: &str, names: &[&str], is_required: bool) -> Option<usize> {
-        if is_required && !self.has(key) {
-            self.note(key, Request::Required);
+    fn choose(&mut self, key: &str, names: &[&str]) -> Option<usize> {
+        let all = declared!(self, key, ValueType::Choice(all) | ValueType::Kind(all) => all);
+        debug_assert!(names.iter().all(|name| all.list().iter().any(|(other, _)| other == name)), "{key}");
+
+        if self.find_declaration(key).is_required && !self.has(key) {
             self.report(key, format!("missing, expected {}", one_of(names)));
         }
 
-        let text =
-            self.take_text(key, Request::Choice(names.iter().map(|name| (*name).to_owned()).collect()))?;
+        let text = self.optional_text(key)?;
         let index = names.iter().position(|name| *name == text);
         if index.is_none() {
             self.report(key, format!("unknown value `{text}`, expected {}", one_of(names)));
@@ -217,84 +271,84 @@ impl<'a> Section<'a> {
         index
     }
 
-    pub fn boolean(&mut self, key: &str, default: bool) -> bool {
-        match self.take(key, Request::Boolean) {
-            None => default,
-            Some(Value::Boolean(value)) => value,
-            Some(other) => {
-                self.report(key, format!("expected true or false, found {}", other.type_str()));
-                default
-            }
-        }
+    pub fn boolean(&mut self, key: &str) -> bool {
+        self.optional_boolean(key).or(self.find_default(key, |text| text.parse().ok())).unwrap_or(false)
     }
 
-    pub fn integer(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        let value = match self.take(key, Request::Integer { min, max }) {
-            None => return default,
-            Some(Value::Integer(value)) => u64::try_from(value).ok(),
-            Some(other) => {
-                self.report(key, format!("expected an integer, found {}", other.type_str()));
-                return default;
-            }
-        };
-
-        match value {
-            Some(value) if (min..=max).contains(&value) => value,
-            _ => {
-                self.report(key, format!("must be between {min} and {max}"));
-                default
-            }
-        }
+    pub fn optional_boolean(&mut self, key: &str) -> Option<bool> {
+        declared!(self, key, ValueType::Boolean => ());
+        self.take_as(key, "true or false", Value::as_bool)
     }
 
-    pub fn number(&mut self, key: &str, default: f64, min: f64, max: f64) -> f64 {
-        let value = match self.take(key, Request::Number { min, max }) {
-            None => return default,
-            #[expect(clippy::cast_precision_loss, reason = "the accepted range is far below 2^53")]
-            Some(Value::Integer(value)) => value as f64,
-            Some(Value::Float(value)) => value,
-            Some(other) => {
-                self.report(key, format!("expected a number, found {}", other.type_str()));
-                return default;
-            }
-        };
+    pub fn integer(&mut self, key: &str) -> u64 {
+        let min = declared!(self, key, ValueType::Integer(min, _) => min);
+        self.optional_integer(key).or(self.find_default(key, |text| text.parse().ok())).unwrap_or(min)
+    }
 
-        if value >= min && value <= max {
-            return value;
+    pub fn optional_integer(&mut self, key: &str) -> Option<u64> {
+        self.optional_integer_up_to(key, u64::MAX)
+    }
+
+    /// Reads an integer that another key limits further.
+    pub fn optional_integer_up_to(&mut self, key: &str, limit: u64) -> Option<u64> {
+        let (min, max) = declared!(self, key, ValueType::Integer(min, max) => (min, max));
+        self.take_integer(key, min, max.min(limit))
+    }
+
+    fn take_integer(&mut self, key: &str, min: u64, max: u64) -> Option<u64> {
+        let value = self.take_as(key, "an integer", Value::as_integer)?;
+        let value = u64::try_from(value).ok().filter(|value| (min..=max).contains(value));
+        if value.is_none() {
+            self.report(key, format!("must be between {min} and {max}"));
         }
+        value
+    }
+
+    pub fn number(&mut self, key: &str) -> f64 {
+        let min = declared!(self, key, ValueType::Number(min, _) => min);
+        self.optional_number(key).or(self.find_default(key, |text| text.parse().ok())).unwrap_or(min)
+    }
+
+    pub fn optional_number(&mut self, key: &str) -> Option<f64> {
+        let (min, max) = declared!(self, key, ValueType::Number(min, max) => (min, max));
+        let convert = |value: &Value| value.as_float().or(value.as_integer().map(|whole| whole as f64));
+        let value = self.take_as(key, "a number", convert)?;
+        if (min..=max).contains(&value) {
+            return Some(value);
+        }
+
         self.report(key, format!("must be between {min} and {max}"));
-        default
+        None
     }
 
     /// Reads a size in bytes: an integer, or a string such as `8MiB`.
-    pub fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        if let Some(Value::String(text)) = self.peek(key) {
-            let parsed = tepui_proto::size::parse(text).ok();
-            self.take(key, Request::Text);
-            return match parsed {
-                Some(value) if (min..=max).contains(&value) => value,
-                Some(_) => {
-                    self.report(key, format!("must be between {min} and {max} bytes"));
-                    default
-                }
-                None => {
-                    self.report(key, "expected a size such as 65536, \"64KiB\" or \"8MiB\"");
-                    default
-                }
-            };
-        }
+    pub fn bytes(&mut self, key: &str) -> u64 {
+        let (min, max) = declared!(self, key, ValueType::Bytes(min, max) => (min, max));
+        let default = self.find_default(key, |text| tepui_proto::size::parse(text).ok()).unwrap_or(min);
+        let Some(Value::String(text)) = self.peek(key) else {
+            return self.take_integer(key, min, max).unwrap_or(default);
+        };
 
-        self.integer(key, default, min, max)
+        let parsed = tepui_proto::size::parse(text).ok();
+        self.take(key);
+        match parsed {
+            Some(bytes) if (min..=max).contains(&bytes) => return bytes,
+            Some(_) => self.report(key, format!("must be between {min} and {max} bytes")),
+            None => self.report(key, "expected a size such as 65536, \"64KiB\" or \"8MiB\""),
+        }
+        default
     }
 
     /// Reads a size in MiB: an integer, or a string such as `4GiB`, which is rounded up.
-    pub fn mebibytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
+    pub fn mebibytes(&mut self, key: &str) -> u64 {
+        let (min, max) = declared!(self, key, ValueType::Mebibytes(min, max) => (min, max));
+        let default = self.find_default(key, |text| text.parse().ok()).unwrap_or(min);
         let Some(Value::String(text)) = self.peek(key) else {
-            return self.integer(key, default, min, max);
+            return self.take_integer(key, min, max).unwrap_or(default);
         };
 
         let parsed = tepui_proto::size::parse_mib(text).map(|mib| mib.ceil() as u64);
-        self.take(key, Request::Text);
+        self.take(key);
         match parsed {
             Ok(mib) if (min..=max).contains(&mib) => return mib,
             Ok(_) => self.report(key, format!("must be between {min} and {max} MiB")),
@@ -303,8 +357,21 @@ impl<'a> Section<'a> {
         default
     }
 
-    /// Reads a duration such as `500ms`, `10s`, `1h` or `1d`. Returns `None` if it is missing or invalid.
-    pub fn duration(&mut self, key: &str, min: Duration, max: Duration) -> Option<Duration> {
+    /// Reads a duration such as `500ms`, `10s`, `1h` or `1d`.
+    pub fn duration(&mut self, key: &str) -> Duration {
+        let min = declared!(self, key, ValueType::Duration(min, _) => min);
+        self.optional_duration(key).or(self.find_default(key, units::parse_duration)).unwrap_or(min)
+    }
+
+    pub fn optional_duration(&mut self, key: &str) -> Option<Duration> {
+        self.optional_duration_up_to(key, Duration::MAX)
+    }
+
+    /// Reads a duration that another key limits further.
+    pub fn optional_duration_up_to(&mut self, key: &str, limit: Duration) -> Option<Duration> {
+        let (min, max) = declared!(self, key, ValueType::Duration(min, max) => (min, max));
+        let max = max.min(limit);
+
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
             None => self.report_invalid_duration(key, &text),
@@ -342,7 +409,7 @@ impl<'a> Section<'a> {
     /// Reads a number of calendar months, such as `1 month` or `1 year`. Leaves any other value unread.
     pub fn months(&mut self, key: &str, max: u32) -> Option<u32> {
         let months = units::parse_months(self.peek(key)?.as_str()?)?;
-        self.take(key, Request::Text);
+        self.take(key);
         let months = u32::try_from(months).ok().filter(|months| (1..=max).contains(months));
         if months.is_none() {
             self.report(key, format!("must be between 1 and {max} months"));
@@ -350,8 +417,9 @@ impl<'a> Section<'a> {
         months.or(Some(1))
     }
 
-    pub fn texts(&mut self, key: &str, limit: usize) -> Option<Vec<String>> {
-        let items = match self.take(key, Request::Texts { limit })? {
+    pub fn texts(&mut self, key: &str) -> Option<Vec<String>> {
+        let limit = declared!(self, key, ValueType::Texts(limit) => limit);
+        let items = match self.take(key)? {
             Value::Array(items) => items,
             other => {
                 self.report(key, format!("expected an array of strings, found {}", other.type_str()));
@@ -406,4 +474,65 @@ pub fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone
 fn one_of(names: &[&str]) -> String {
     let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     if names.len() == 1 { names.join("") } else { format!("one of {}", names.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYS: KeyGroup = KeyGroup {
+        reference: "",
+        keys: &[
+            Key::new("kind", ValueType::Kind(&KINDS)).required(),
+            Key::tables("parts", 3),
+            Key::integer("parts[].count", 1, 9).default("4"),
+            Key::integer("ports.*", 1, 99),
+        ],
+        includes: &[],
+    };
+    const DISK_KEYS: KeyGroup =
+        KeyGroup { reference: "", keys: &[Key::bytes("size", 0, 4096).default("1KiB")], includes: &[] };
+    const KINDS: [Kind<()>; 2] =
+        [Kind { name: "disk", keys: &[DISK_KEYS], reader: () }, Kind { name: "null", keys: &[], reader: () }];
+
+    fn read<T>(text: &str, read: fn(&mut Section<'_>) -> T) -> (T, Vec<String>) {
+        let mut problems = Vec::new();
+        let mut root = Section::root(text.parse().unwrap(), &[KEYS], &mut problems);
+        let value = read(&mut root);
+        root.finish();
+        (value, problems.iter().map(ToString::to_string).collect())
+    }
+
+    fn read_size(root: &mut Section<'_>) -> u64 {
+        root.kind("kind", &KINDS);
+        root.bytes("size")
+    }
+
+    #[test]
+    fn defaults_and_bounds_are_the_declared_ones() {
+        let text = "parts = [{}, { count = 9 }, { count = 10 }]";
+        let (counts, problems) = read(text, |root| root.sections("parts", |part| part.integer("count")));
+        assert_eq!(counts, [4, 9, 4]);
+        assert_eq!(problems, ["parts[2].count: must be between 1 and 9"]);
+    }
+
+    #[test]
+    fn a_name_of_the_user_may_look_like_a_path() {
+        let (port, _) =
+            read("ports.'a[].b' = 7", |root| root.section("ports", |ports| ports.integer("a[].b")));
+        assert_eq!(port, 7);
+    }
+
+    #[test]
+    fn a_missing_kind_has_the_keys_of_the_first() {
+        let (size, problems) = read("", read_size);
+        assert_eq!(size, 1024);
+        assert_eq!(problems, ["kind: missing, expected one of `disk`, `null`"]);
+    }
+
+    #[test]
+    #[should_panic(expected = "the key `size` is not declared")]
+    fn a_key_of_another_kind_cannot_be_read() {
+        read("kind = 'null'", read_size);
+    }
 }

@@ -1,452 +1,235 @@
-//! The keys of a job file and their types. Ranges and rules between keys are checked by the core.
+//! The keys of a job file. The core checks most ranges, since it also gets jobs that come from no file.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tepui_job_file::section::Section;
-use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
-use tepui_jobs_core::spec::{
-    ConfigFile, Constraint, FetchUri, HealthCheck, HostVolume, JobKind, JobSpec, PersistentVolume,
-    ReadinessCheck, RestartPolicy, TaskTemplate, UpdatePolicy,
-};
-use toml::Value;
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
+use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy};
+use tepui_jobs_core::spec::JobKind;
+
+use super::spark;
 
 const MAX_ENTRIES: usize = 256;
-/// Each key with its names in other schedulers.
-const KEY_SYNONYMS: [(&str, &[&str]); 21] = [
-    ("name", &["id"]),
-    ("generate_name", &["generatename", "name_prefix"]),
-    ("working_dir", &["workingdir", "workdir", "work_dir", "working_directory", "cwd", "chdir"]),
-    ("expire_after", &["ttl", "ttlsecondsafterfinished", "ttl_seconds_after_finished", "expiry", "expire"]),
-    ("kind", &["type"]),
-    ("count", &["instances", "replicas"]),
-    ("command", &["cmd"]),
-    ("env", &["environment"]),
-    ("after", &["depends_on", "dependencies"]),
-    ("files", &["template", "templates", "configs"]),
-    ("fetch", &["artifacts", "uris"]),
-    ("init", &["init_containers", "prestart", "setup"]),
-    ("health", &["healthcheck", "liveness", "liveness_probe"]),
-    ("readiness", &["ready", "readiness_probe"]),
-    ("fixed_ports", &["static_ports", "host_ports"]),
-    ("max_parallel", &["parallelism"]),
-    ("schedule", &["cron", "periodic"]),
-    ("schedule.time_zone", &["time_zone", "timezone"]),
-    ("resources.cpus", &["cpu", "cpus"]),
-    ("resources.mem", &["mem", "memory"]),
-    ("resources.gpus", &["gpu", "gpus"]),
+const COUNT: ValueType = ValueType::Integer(0, u64::MAX);
+const PORT: ValueType = ValueType::Integer(1, 65_535);
+const AMOUNT: ValueType = ValueType::Number(0.0, 1e12);
+const SIZE: ValueType =
+    ValueType::AnyOf(&[ValueType::Number(0.0, 1_073_741_824.0), ValueType::Syntax("size")]);
+pub(super) const DURATION: ValueType = ValueType::Duration(Duration::ZERO, Duration::MAX);
+pub(super) const LIST: ValueType = ValueType::AnyOf(&[ValueType::Texts(MAX_ENTRIES), ValueType::Text]);
+const URIS: ValueType =
+    ValueType::AnyOf(&[ValueType::Tables(MAX_ENTRIES), ValueType::Texts(MAX_ENTRIES), ValueType::Text]);
+
+pub(super) const KINDS: [(&str, JobKind); 2] = [("service", JobKind::Service), ("batch", JobKind::Batch)];
+pub(super) const OVERLAP_POLICIES: [(&str, OverlapPolicy); 4] = [
+    ("skip", OverlapPolicy::Skip),
+    ("queue", OverlapPolicy::Queue),
+    ("replace", OverlapPolicy::Replace),
+    ("allow", OverlapPolicy::Allow),
 ];
-/// Any other name is a custom resource. Edit distance would not do: `tpus` is no misspelling.
-const RESOURCE_SYNONYMS: [(&str, &[&str]); 4] = [
-    ("cpus", &["cpu", "cups", "cpsu", "cores"]),
-    ("mem", &["memory", "mem_mb", "memory_mb", "ram"]),
-    ("disk", &["dsik", "disk_mb"]),
-    ("gpus", &["gpu", "gups"]),
-];
-const FILE_SYNONYMS: [(&str, &[&str]); 4] = [
-    ("path", &["destination", "target"]),
-    ("source", &["src", "from"]),
-    ("content", &["data", "text"]),
-    ("mode", &["perms", "permissions"]),
-];
-/// TOML puts a key into the table whose header precedes it, so these also appear in tables by mistake.
-const TOP_LEVEL_KEYS: &str = "after args command constraints container_ports count env expire_after fetch files \
-    fixed_ports force_pull gang generate_name health image image_secret init kill_grace_period kind labels lost_after \
-    max_parallel max_per_agent max_unavailable name network per_agent persistent_volumes ports preemptible priority \
-    readiness resources restart retries role routes schedule secrets shm_size shutdown_delay spark spread timeout \
-    update user volumes working_dir";
-const NUMERIC_KEYS: [&str; 7] =
-    ["count", "priority", "retries", "shm_size", "max_parallel", "max_per_agent", "max_unavailable"];
-pub(super) const MOVE_UP: &str = "if it is meant for the job, move it above the first [table]";
-const CHECK_SYNONYMS: [(&str, &[&str]); 3] =
-    [("http", &["path"]), ("port", &["tcp"]), ("failures", &["retries"])];
+pub(super) const MISSED_POLICIES: [(&str, MissedPolicy); 3] =
+    [("skip", MissedPolicy::Skip), ("latest", MissedPolicy::Latest), ("all", MissedPolicy::All)];
 
-/// Reads a job without its name.
-pub(super) fn read_job(root: &mut Section<'_>) -> JobSpec {
-    reject_synonyms(root, &KEY_SYNONYMS);
-    let default = JobSpec::new("", JobKind::Service, "");
+/// Every key of a job file.
+pub const KEYS: KeyGroup = KeyGroup {
+    reference: "Every job",
+    keys: &[
+        Key::text("name")
+            .default_note("required, or `generate_name`")
+            .about("Up to 63 of `a-z`, `0-9`, `-` and `_`"),
+        Key::choice("kind", &KINDS).required().about("{choices}"),
+        Key::text("role")
+            .default_note("your first, or `*`")
+            .about("Role whose resources it uses; `--role` overrides it"),
+        Key::new("count", COUNT).default("1").about("Tasks: up to 100,000, or 1,000 in a service or gang"),
+        Key::text("command").about("Shell command; replaces an image's entrypoint"),
+        Key::texts("args", MAX_ENTRIES)
+            .about("In place of `command`: a program and its arguments, or the arguments of the entrypoint"),
+        Key::table("spark").members(&[spark::KEYS]).about(
+            "In place of both: a table that describes a \
+             [Spark application](../engines/spark-everyday.md#keys-of-spark)",
+        ),
+        Key::text("image").about("Docker or OCI image"),
+        Key::boolean("force_pull").about("Check the registry at every launch"),
+        Key::text("image_secret").about("Secret with `user:password` or a Docker `config.json`"),
+        Key::text("user").default_note("your first Unix user, or the agent's").about("Unix user"),
+        Key::text("working_dir").default_note("the sandbox, or the image's").about(
+            "[Directory](batch.md#working-directory) of the command and of `init`: an absolute path, or one \
+             in the sandbox",
+        ),
+        Key::table("env").about("Environment variables, as strings"),
+        Key::text("env.*"),
+        Key::table("labels").about("Labels of the tasks, as strings; [some](#reserved-labels) are reserved"),
+        Key::text("labels.*"),
+        Key::new("secrets", LIST).about(
+            "List of `NAME`, `NAME,env=VARIABLE` or `NAME,file=PATH`. An update, a restart or a rollback is \
+             refused if you can list the role's secrets and one is missing",
+        ),
+        Key::new("fetch", URIS).about(
+            "URIs, or tables with the following keys; `./PATH` is \
+             [uploaded](files.md#programs-and-archives)",
+        ),
+        Key::text("fetch[].uri").required().about("What to fetch"),
+        Key::boolean("fetch[].extract").default("true").about("Unpack an archive"),
+        Key::boolean("fetch[].executable").about("Make the file executable"),
+        Key::boolean("fetch[].cache").about("Use the agent's cache"),
+        Key::text("fetch[].output_file").about("Name of the file in the sandbox"),
+        Key::tables("files", MAX_ENTRIES)
+            .members(&[FILE_KEYS])
+            .about("Up to 64 [configuration files](files.md#configuration-files)"),
+        Key::new("init", LIST)
+            .about("Up to 32 [shell commands](files.md#init-steps) that run before the command"),
+        Key::new("shm_size", SIZE)
+            .default_note("64")
+            .about("With an image: size of `/dev/shm`, whose contents count against `mem`"),
+        Key::tables("volumes", MAX_ENTRIES).about(
+            "Host volumes; they need [permission](../operations/authorization.md#root-and-host-paths)",
+        ),
+        Key::text("volumes[].host_path").required().about("Path on the host"),
+        Key::text("volumes[].path").required().about("Path in the task"),
+        Key::boolean("volumes[].read_only").about("Mount it read-only"),
+        Key::table("resources").about("Resources of each task: the following, and any custom scalar"),
+        Key::new("resources.cpus", AMOUNT).default("0.1").about("CPUs"),
+        Key::new("resources.mem", SIZE).default("128").about("Memory"),
+        Key::new("resources.disk", SIZE).about("Disk space"),
+        Key::new("resources.gpus", AMOUNT).about("GPUs"),
+        Key::new("resources.*", AMOUNT),
+        Key::new("ports", LIST).about("Names of dynamic host ports; up to 16, including the fixed ones"),
+        Key::table("fixed_ports").about(
+            "[Host port](volumes.md#fixed-ports) for each name, such as `{ sql = 5432 }`; the names need \
+             not be in `ports`",
+        ),
+        Key::new("fixed_ports.*", PORT),
+        Key::text("network").default_note("`host`").about("With an image: `bridge`, `none` or a CNI network"),
+        Key::table("container_ports")
+            .default_note("the host port")
+            .about("TCP port in that network for each name, such as `{ http = 80 }`"),
+        Key::new("container_ports.*", PORT),
+        Key::new("constraints", LIST).about("Up to 16 [constraints](#constraints), which must all hold"),
+        Key::new("spread", LIST).about(
+            "Up to 4 attributes to spread tasks over where possible, such as `[\"zone\", \"hostname\"]`",
+        ),
+        Key::new("max_per_agent", COUNT).default_note("no limit").about("Tasks on one agent"),
+        Key::new("priority", COUNT)
+            .default("50")
+            .about("0 to 100; higher is placed first, and may [preempt](README.md#a-full-cluster) lower"),
+        Key::new("after", LIST).about(
+            "Up to 64 services or batch jobs to [wait for](availability.md#start-order) before the first \
+             start",
+        ),
+        Key::new("restart.delay", DURATION)
+            .default("1s")
+            .about("First delay of the exponential back-off of restarts and retries"),
+        Key::new("restart.max_delay", DURATION).default("1m").about("Its longest delay"),
+        Key::new("kill_grace_period", DURATION)
+            .default_note("the agent's")
+            .about("Time from SIGTERM to SIGKILL"),
+        Key::new("lost_after", DURATION).default("0s").about(
+            "How long to wait for a task after the masters mark it unreachable; with `spark`, at least its \
+             lease",
+        ),
+    ],
+    includes: &[SERVICE_KEYS, BATCH_KEYS],
+};
 
-    let kind = root.choice("kind", &[("service", JobKind::Service), ("batch", JobKind::Batch)], None);
-    for key in ["update", "shutdown_delay"] {
-        if kind == JobKind::Batch && root.has(key) {
-            root.report(key, "needs kind = \"service\"");
-        }
-    }
+const SERVICE_KEYS: KeyGroup = KeyGroup {
+    reference: "Services",
+    keys: &[
+        Key::boolean("per_agent").about("One instance on each matching agent, in place of `count`"),
+        Key::text("health.http").about("Path of an HTTP check"),
+        Key::text("health.port")
+            .default_note("the first")
+            .about("Name of the checked port; without `http`, a TCP check"),
+        Key::text("health.command").about("Shell command, in place of both"),
+        Key::new("health.interval", DURATION).default("1s").about("Time between checks"),
+        Key::new("health.timeout", DURATION).default("5s").about("Time for one check"),
+        Key::new("health.grace_period", DURATION)
+            .default("30s")
+            .about("Failures before the first success are ignored for this long"),
+        Key::new("health.failures", COUNT).default("3").about("Consecutive failures that kill the task"),
+        Key::table("readiness").about("A [check](#checks) that never kills"),
+        Key::text("readiness.http").about("As for `health`"),
+        Key::text("readiness.port").default_note("the first").about("As for `health`"),
+        Key::text("readiness.command").about("As for `health`"),
+        Key::new("readiness.interval", DURATION).default("1s").about("Time between checks"),
+        Key::new("readiness.timeout", DURATION).default("5s").about("Time for one check"),
+        Key::new("readiness.failures", COUNT)
+            .default("3")
+            .about("Consecutive failures after which an instance is no longer ready"),
+        Key::new("max_unavailable", COUNT)
+            .default_note("1 with persistent volumes, or else `update.max_parallel`")
+            .about(
+                "Instances that [updates, restarts and drains](availability.md) may leave unavailable at a \
+                 time",
+            ),
+        Key::new("update.max_parallel", COUNT).default("1").about("Instances replaced at a time"),
+        Key::new("update.min_healthy_time", DURATION)
+            .default("2s")
+            .about("How long a new instance must stay healthy"),
+        Key::new("update.healthy_deadline", DURATION)
+            .default("5m")
+            .about("How long it may take to become healthy"),
+        Key::boolean("update.auto_rollback").default("true").about("Roll a failed version back"),
+        Key::new("shutdown_delay", DURATION)
+            .default("8s")
+            .about("Time from leaving the endpoints to SIGTERM"),
+        Key::table("routes").about("Traefik rule for each port name, up to 4 KiB in all"),
+        Key::text("routes.*"),
+        Key::tables("persistent_volumes", MAX_ENTRIES).about("Up to 8 [persistent volumes](volumes.md)"),
+        Key::text("persistent_volumes[].path").required().about("Directory in the sandbox"),
+        Key::new("persistent_volumes[].size", SIZE).default_note("required").about("Size of the volume"),
+        Key::text("persistent_volumes[].mount").about(
+            "Absolute path at which it is also mounted, which may need \
+             [permission](../operations/authorization.md#root-and-host-paths)",
+        ),
+    ],
+    includes: &[],
+};
 
-    let per_agent = root.boolean("per_agent", false);
-    if per_agent && root.has("count") {
-        root.report("count", "`per_agent` determines the count; remove one of the two");
-    }
+const BATCH_KEYS: KeyGroup = KeyGroup {
+    reference: "Batch jobs",
+    keys: &[
+        Key::text("generate_name").about(
+            "In place of `name`: a prefix of up to 51 characters, from which each submission gets a \
+             [new name](batch.md#generated-names)",
+        ),
+        Key::new("expire_after", DURATION).default_note("never").about(
+            "Time from the end of the latest run until the job is [deleted](batch.md#expiry); at least `1s`",
+        ),
+        Key::new("max_parallel", COUNT).default_note("no limit").about("Tasks at a time"),
+        Key::new("retries", COUNT).default("0").about("Further attempts of each index, up to 100"),
+        Key::boolean("preemptible")
+            .default_note("true if `retries` > 0")
+            .about("The masters may [evict](README.md#a-full-cluster) a task, which uses no retry"),
+        Key::new("timeout", DURATION).default_note("none").about(
+            "Duration of one attempt; it also allows backfill. If the agent cannot report, the attempt \
+             fails 30 s after the grace period",
+        ),
+        Key::boolean("gang").about("Start all tasks or none"),
+        Key::new("schedule", ValueType::AnyOf(&[ValueType::Text, ValueType::Table]))
+            .about("A string, as in `schedule = \"@daily\"`, is short for `schedule.cron`"),
+        Key::text("schedule.cron").required().about("[Cron expression](README.md#schedules)"),
+        Key::text("schedule.time_zone").default("UTC").about("IANA name"),
+        Key::choice("schedule.overlap", &OVERLAP_POLICIES).default("skip").about("{choices}"),
+        Key::choice("schedule.missed", &MISSED_POLICIES).default("latest").about("{choices}"),
+        Key::new("schedule.starting_deadline", DURATION)
+            .default_note("none")
+            .about("Drop a run that is later than this"),
+    ],
+    includes: &[],
+};
 
-    JobSpec {
-        name: String::new(),
-        kind,
-        count: read_count(root, "count").unwrap_or(default.count),
-        per_agent,
-        priority: read_count(root, "priority").unwrap_or(default.priority),
-        spread: read_list(root, "spread"),
-        max_per_agent: read_count(root, "max_per_agent"),
-        lost_after_ms: read_ms(root, "lost_after").unwrap_or(default.lost_after_ms),
-        restart: read_table(root, "restart", |section| {
-            let delay_ms = read_ms(section, "delay").unwrap_or(default.restart.delay_ms);
-            let max_delay_ms =
-                read_ms(section, "max_delay").unwrap_or(default.restart.max_delay_ms.max(delay_ms));
-            RestartPolicy { delay_ms, max_delay_ms }
-        }),
-        task: read_task(root, default.task.resources),
-        update: read_table(root, "update", |section| UpdatePolicy {
-            max_parallel: read_count(section, "max_parallel").unwrap_or(default.update.max_parallel),
-            min_healthy_time_ms: read_ms(section, "min_healthy_time")
-                .unwrap_or(default.update.min_healthy_time_ms),
-            healthy_deadline_ms: read_ms(section, "healthy_deadline")
-                .unwrap_or(default.update.healthy_deadline_ms),
-            auto_rollback: section.boolean("auto_rollback", default.update.auto_rollback),
-        }),
-        max_unavailable: read_count(root, "max_unavailable"),
-        shutdown_delay_ms: read_ms(root, "shutdown_delay").unwrap_or(default.shutdown_delay_ms),
-        routes: root.section("routes", read_texts),
-        max_parallel: read_count(root, "max_parallel"),
-        retries: read_count(root, "retries").unwrap_or(default.retries),
-        preemptible: root.has("preemptible").then(|| root.boolean("preemptible", false)),
-        after: read_list(root, "after"),
-        gang: root.boolean("gang", false),
-        schedule: if is_text(root, "schedule") {
-            Some(Schedule::new(&root.text("schedule")))
-        } else {
-            root.has("schedule").then(|| read_table(root, "schedule", read_schedule))
-        },
-        expire_after_ms: read_ms(root, "expire_after"),
-        clear_uploads: false,
-    }
-}
-
-fn read_task(root: &mut Section<'_>, mut resources: BTreeMap<String, f64>) -> TaskTemplate {
-    if root.peek("command").is_some_and(Value::is_array) {
-        root.reject("command", "expected a shell command as one string; put a list in `args`");
-    }
-    if root.peek("ports").and_then(|ports| ports.get(0)).is_some_and(Value::is_integer) {
-        root.reject(
-            "ports",
-            "expected names; write [\"http\"] and listen on $PORT_HTTP, or fixed_ports = { http = 8080 }",
-        );
-    }
-
-    if root.peek("fixed_ports").is_some_and(|ports| !ports.is_table()) {
-        root.reject("fixed_ports", "expected a name for each number, such as { sql = 5432 }");
-    }
-
-    root.section("resources", |section| {
-        reject_synonyms(section, &RESOURCE_SYNONYMS);
-        for name in section.unread_keys() {
-            // A custom resource may have any name, but the job would wait for one of these forever.
-            if NUMERIC_KEYS.contains(&name.as_str()) {
-                section.reject(&name, &format!("not a resource; {MOVE_UP}"));
-                continue;
-            }
-            if reject_misplaced_unless(section, &name, |value| value.is_integer() || value.is_float()) {
-                continue;
-            }
-
-            let is_size = name == "mem" || name == "disk";
-            let amount =
-                if is_size { read_mb(section, &name) } else { section.number(&name, 0.0, 0.0, 1e12) };
-            resources.insert(name, amount);
-        }
-    });
-
-    let mut constraints = Vec::new();
-    for (index, text) in read_list(root, "constraints").iter().enumerate() {
-        match Constraint::parse(text) {
-            Ok(constraint) => constraints.push(constraint),
-            Err(error) => root.report(&format!("constraints[{index}]"), error.to_string()),
-        }
-    }
-
-    let fixed_ports = root.section("fixed_ports", read_port_numbers);
-    let mut ports = read_list(root, "ports");
-    for name in fixed_ports.keys() {
-        if !ports.contains(name) {
-            ports.push(name.clone());
-        }
-    }
-
-    TaskTemplate {
-        command: root.optional_text("command"),
-        args: root.texts("args", MAX_ENTRIES).unwrap_or_default(),
-        image: root.optional_text("image"),
-        force_pull: root.boolean("force_pull", false),
-        image_secret: root.optional_text("image_secret"),
-        network: root.optional_text("network").filter(|network| network != "host"),
-        user: root.optional_text("user"),
-        working_dir: root.optional_text("working_dir"),
-        env: root.section("env", read_texts),
-        labels: root.section("labels", read_texts),
-        secrets: read_list(root, "secrets"),
-        fetch: read_fetch(root),
-        uploads: Vec::new(),
-        files: read_tables(root, "files", read_file),
-        init: read_init(root),
-        shm_size: root.has("shm_size").then(|| read_mb(root, "shm_size").ceil() as u32),
-        volumes: read_tables(root, "volumes", |section| HostVolume {
-            path: section.text("path"),
-            host_path: section.text("host_path"),
-            read_only: section.boolean("read_only", false),
-        }),
-        persistent_volumes: read_tables(root, "persistent_volumes", |section| PersistentVolume {
-            path: section.text("path"),
-            size_mb: read_mb(section, "size").ceil() as u32,
-            mount: section.optional_text("mount"),
-        }),
-        resources,
-        ports,
-        fixed_ports,
-        container_ports: root.section("container_ports", read_port_numbers),
-        constraints,
-        health: root.has("health").then(|| read_table(root, "health", read_health)),
-        readiness: root.has("readiness").then(|| read_table(root, "readiness", read_readiness)),
-        kill_grace_period_ms: read_ms(root, "kill_grace_period"),
-        timeout_ms: read_ms(root, "timeout"),
-        spark: None,
-    }
-}
-
-fn read_fetch(root: &mut Section<'_>) -> Vec<FetchUri> {
-    if root.peek("fetch").is_some_and(|list| list.get(0).unwrap_or(list).is_str()) {
-        let plain = |uri| FetchUri { uri, extract: true, executable: false, cache: false, output_file: None };
-        return read_list(root, "fetch").into_iter().map(plain).collect();
-    }
-
-    read_tables(root, "fetch", |section| FetchUri {
-        uri: section.text("uri"),
-        extract: section.boolean("extract", true),
-        executable: section.boolean("executable", false),
-        cache: section.boolean("cache", false),
-        output_file: section.optional_text("output_file"),
-    })
-}
-
-fn read_file(section: &mut Section<'_>) -> ConfigFile {
-    reject_synonyms(section, &FILE_SYNONYMS);
-    if section.has("source") == section.has("content") {
-        section.report("", "set either `source`, a file beside the job file, or `content`");
-    }
-
-    // An integer is refused, because 400 is a valid mode that is not 0400.
-    let text = section.peek("mode").map(|mode| mode.as_str().unwrap_or_default());
-    let mode = text.and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
-    if section.has("mode") && mode.is_none() {
-        section.reject("mode", "expected octal digits in quotes, up to \"0777\", such as \"0644\"");
-    }
-    section.optional_text("mode");
-
-    ConfigFile {
-        path: section.text("path"),
-        content: section.optional_text("content"),
-        source: section.has("source").then(|| section.text("source")),
-        template: section.boolean("template", true),
-        mode,
-        source_uses_names: false,
-    }
-}
-
-fn read_init(root: &mut Section<'_>) -> Vec<String> {
-    let is_valid =
-        |init: &Value| init.as_array().map_or(init.is_str(), |steps| steps.iter().all(Value::is_str));
-    if !root.peek("init").is_none_or(is_valid) {
-        root.reject("init", "expected shell commands, such as [\"mkdir -p logs\", \"./migrate\"]");
-    }
-    read_list(root, "init")
-}
-
-fn read_health(section: &mut Section<'_>) -> HealthCheck {
-    reject_synonyms(section, &CHECK_SYNONYMS);
-    let default = HealthCheck::default();
-    HealthCheck {
-        command: section.optional_text("command"),
-        http: section.optional_text("http"),
-        port: read_port_name(section),
-        interval_ms: read_ms(section, "interval").unwrap_or(default.interval_ms),
-        timeout_ms: read_ms(section, "timeout").unwrap_or(default.timeout_ms),
-        grace_period_ms: read_ms(section, "grace_period").unwrap_or(default.grace_period_ms),
-        failures: read_count(section, "failures").unwrap_or(default.failures),
-    }
-}
-
-fn read_readiness(section: &mut Section<'_>) -> ReadinessCheck {
-    reject_synonyms(section, &CHECK_SYNONYMS);
-    if section.peek("grace_period").is_some() {
-        section.reject("grace_period", "a readiness check never kills an instance; remove this key");
-    }
-
-    let default = ReadinessCheck::default();
-    ReadinessCheck {
-        command: section.optional_text("command"),
-        http: section.optional_text("http"),
-        port: read_port_name(section),
-        interval_ms: read_ms(section, "interval").unwrap_or(default.interval_ms),
-        timeout_ms: read_ms(section, "timeout").unwrap_or(default.timeout_ms),
-        failures: read_count(section, "failures").unwrap_or(default.failures),
-    }
-}
-
-fn read_port_name(section: &mut Section<'_>) -> Option<String> {
-    if let Some(number) = section.peek("port").and_then(Value::as_integer) {
-        let remedy =
-            format!("write \"http\", with fixed_ports = {{ http = {number} }} or ports = [\"http\"]");
-        section.reject("port", &format!("expected the name of a port; {remedy}"));
-    }
-    section.optional_text("port")
-}
-
-fn read_port_numbers(section: &mut Section<'_>) -> BTreeMap<String, u16> {
-    let mut ports = BTreeMap::new();
-    for name in section.unread_keys() {
-        if !reject_misplaced_unless(section, &name, Value::is_integer) {
-            let number = section.integer(&name, 1, 1, u16::MAX.into());
-            ports.insert(name, number as u16);
-        }
-    }
-    ports
-}
-
-fn read_schedule(section: &mut Section<'_>) -> Schedule {
-    let overlap = [
-        ("skip", OverlapPolicy::Skip),
-        ("queue", OverlapPolicy::Queue),
-        ("replace", OverlapPolicy::Replace),
-        ("allow", OverlapPolicy::Allow),
-    ];
-    let missed = [("skip", MissedPolicy::Skip), ("latest", MissedPolicy::Latest), ("all", MissedPolicy::All)];
-
-    let default = Schedule::new("");
-    Schedule {
-        cron: section.text("cron"),
-        time_zone: section.optional_text("time_zone").unwrap_or(default.time_zone),
-        overlap: section.choice("overlap", &overlap, Some(default.overlap)),
-        missed: section.choice("missed", &missed, Some(default.missed)),
-        starting_deadline_ms: read_ms(section, "starting_deadline"),
-    }
-}
-
-pub(super) fn is_top_level(key: &str) -> bool {
-    TOP_LEVEL_KEYS.split_whitespace().any(|known| known == key)
-}
-
-/// Reads a table with fixed keys.
-pub(super) fn read_table<T>(
-    root: &mut Section<'_>,
-    key: &str,
-    read: impl FnOnce(&mut Section<'_>) -> T,
-) -> T {
-    root.section(key, |section| {
-        let value = read(section);
-        reject_misplaced(section);
-        value
-    })
-}
-
-/// Reads an array of tables with fixed keys.
-fn read_tables<T>(root: &mut Section<'_>, key: &str, read: impl Fn(&mut Section<'_>) -> T) -> Vec<T> {
-    if root.peek(key).is_some_and(Value::is_table) {
-        root.reject(key, &format!("expected a list of tables; write [[{key}]], or {key} = [{{ … }}]"));
-    }
-
-    root.sections(key, MAX_ENTRIES, |section| {
-        let value = read(section);
-        reject_misplaced(section);
-        value
-    })
-}
-
-fn reject_misplaced(section: &mut Section<'_>) {
-    for key in section.unread_keys() {
-        reject_misplaced_unless(section, &key, |_| false);
-    }
-}
-
-/// Rejects a top-level key in a table, unless its value is one that the table can have. Returns whether it did.
-fn reject_misplaced_unless(section: &mut Section<'_>, key: &str, fits: fn(&Value) -> bool) -> bool {
-    let is_misplaced = is_top_level(key) && !section.peek(key).is_some_and(fits);
-    if is_misplaced {
-        section.reject(key, &format!("does not belong in this table; {MOVE_UP}"));
-    }
-    is_misplaced
-}
-
-fn reject_synonyms(section: &mut Section<'_>, synonyms: &[(&str, &[&str])]) {
-    for key in section.unread_keys() {
-        let lowercase = key.to_lowercase();
-        let found =
-            synonyms.iter().find(|(name, others)| *name == lowercase || others.contains(&lowercase.as_str()));
-        if let Some((name, _)) = found.filter(|(name, _)| *name != key) {
-            section.reject(&key, &format!("unknown key; did you mean `{name}`?"));
-        }
-    }
-}
-
-fn is_text(section: &Section<'_>, key: &str) -> bool {
-    section.peek(key).is_some_and(Value::is_str)
-}
-
-fn read_count(section: &mut Section<'_>, key: &str) -> Option<u32> {
-    if section.peek(key).and_then(Value::as_integer).is_some_and(i64::is_negative) {
-        section.reject(key, "must not be negative");
-    }
-    if section.peek(key).and_then(Value::as_str).is_some_and(|text| text.trim_end().ends_with('%')) {
-        section.reject(key, &format!("a percentage is not supported; write a number, such as {key} = 1"));
-    }
-    section.has(key).then(|| section.integer(key, 1, 0, u64::MAX).try_into().unwrap_or(u32::MAX))
-}
-
-pub(super) fn read_ms(section: &mut Section<'_>, key: &str) -> Option<u64> {
-    if let Some(number) = section.peek(key).and_then(Value::as_integer) {
-        section.reject(key, &format!("a duration needs a unit; did you mean \"{number}s\"?"));
-    }
-    section.duration(key, Duration::ZERO, Duration::MAX).map(|duration| duration.as_millis() as u64)
-}
-
-/// Reads a number of MiB, or a size such as `2GiB`.
-fn read_mb(section: &mut Section<'_>, key: &str) -> f64 {
-    match section.peek(key).and_then(Value::as_str) {
-        Some(text)
-            if text.trim_end().ends_with(char::is_alphabetic) && tepui_proto::size::parse(text).is_ok() =>
-        {
-            section.bytes(key, 0, 0, 1 << 50) as f64 / f64::from(1 << 20)
-        }
-        Some(_) => {
-            section.reject(key, "expected a number of MiB such as 512, or a size such as \"2GiB\"");
-            0.0
-        }
-        None => section.number(key, 0.0, 0.0, f64::from(1 << 30)),
-    }
-}
-
-/// Reads an array of strings, or a single string.
-pub(super) fn read_list(section: &mut Section<'_>, key: &str) -> Vec<String> {
-    if is_text(section, key) {
-        vec![section.text(key)]
-    } else {
-        section.texts(key, MAX_ENTRIES).unwrap_or_default()
-    }
-}
-
-fn read_texts(section: &mut Section<'_>) -> BTreeMap<String, String> {
-    let mut texts = BTreeMap::new();
-    for name in section.unread_keys() {
-        if reject_misplaced_unless(section, &name, Value::is_str) {
-            continue;
-        }
-
-        match section.peek(&name) {
-            Some(Value::String(_)) => texts.extend(section.optional_text(&name).map(|text| (name, text))),
-            Some(Value::Table(_)) => {
-                section.reject(&name, "expected a string, found table; put a name with dots in quotes");
-            }
-            other => {
-                let found = other.map_or("", Value::type_str);
-                section.reject(&name, &format!("expected a string, found {found}; put the value in quotes"));
-            }
-        }
-    }
-    texts
-}
+const FILE_KEYS: KeyGroup = KeyGroup {
+    reference: "Configuration files",
+    keys: &[
+        Key::text("path").required().about("A path in the sandbox or, with `image`, an absolute path"),
+        Key::text("content").about("The text. It counts against the 24 KiB of a job"),
+        Key::text("source").about("In place of `content`: a file of up to 4 MiB, relative to the job file"),
+        Key::boolean("template")
+            .default("true")
+            .about("Substitute variables. With `false`, the bytes are copied unchanged"),
+        Key::text("mode").default_note("`\"0644\"`").about(
+            "Permissions. The default is `\"0600\"` for a file with a secret in a task without an image",
+        ),
+    ],
+    includes: &[],
+};

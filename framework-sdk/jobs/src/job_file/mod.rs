@@ -6,6 +6,7 @@ mod keys;
 mod lines;
 mod local_files;
 mod names;
+mod read;
 mod remote;
 mod spark;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use tepui_job_file::section::Section;
 use tepui_jobs_core::spec::JobSpec;
 
 use self::collisions::Collision;
+pub use self::keys::KEYS;
 use self::lines::{KeyLines, locate_syntax_error};
 pub use self::local_files::Upload;
 pub use self::remote::ReadError;
@@ -69,9 +71,9 @@ impl JobFile {
         }
 
         let mut problems = Vec::new();
-        let mut root = Section::root(table, &mut problems).with_unknown_key_hint(UNKNOWN_KEY_HINT);
+        let mut root = Section::root(table, &[KEYS], &mut problems).with_unknown_key_hint(UNKNOWN_KEY_HINT);
         let resources = spark::inspect_job_keys(&mut root);
-        let mut spec = keys::read_job(&mut root);
+        let mut spec = read::read_job(&mut root);
         let name_prefix = names::read(&mut root, &mut spec);
         let spark = dir.and_then(|dir| spark::read(&mut root, &mut spec, dir, resources));
         let role = root.optional_text("role");
@@ -127,8 +129,8 @@ impl JobFile {
     /// Returns what the job sets to no effect, or probably in the wrong place.
     pub fn find_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = self.spec.find_warnings().iter().map(ToString::to_string).collect();
-        for name in self.spec.task.env.keys().filter(|name| keys::is_top_level(name)) {
-            warnings.push(self.add_line(&format!("env.{name}: this sets a variable; {}", keys::MOVE_UP)));
+        for name in self.spec.task.env.keys().filter(|name| read::is_top_level(name)) {
+            warnings.push(self.add_line(&format!("env.{name}: this sets a variable; {}", read::MOVE_UP)));
         }
         for collision in collisions::find_in_fetch(&self.spec.task, &self.uploads) {
             if let Collision::Tolerated(problem) = collision {

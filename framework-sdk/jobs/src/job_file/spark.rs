@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 use tepui_job_file::section::Section;
 use tepui_jobs_core::spec::{JobSpec, SparkDriver};
 use toml::Value;
 
-use super::keys::{read_list, read_ms, read_table};
+use super::keys::{DURATION, LIST};
+use super::read::{read_list, read_ms, read_table};
 
-const DEFAULT_LEASE_MS: u64 = 30_000;
-const MAX_ARGUMENTS: usize = 256;
 /// Keys with one value, each with its flag of `tepui spark submit`.
 const VALUE_KEYS: [(&str, &str); 9] = [
     ("class", "class"),
@@ -34,6 +34,40 @@ const FILE_KEYS: [(&str, &str, &str); 4] = [
 ];
 const OTHER_NAMES: [(&str, &str); 3] =
     [("num_executors", "executors"), ("args", "arguments"), ("main_class", "class")];
+
+const SETTING: ValueType =
+    ValueType::AnyOf(&[ValueType::Text, ValueType::Recursive, ValueType::ANY_NUMBER, ValueType::Boolean]);
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "spark",
+    keys: &[
+        Key::text("application").required().about(
+            "A `.py` or `.jar` file, a URI such as `local:/PATH`, or `spark-internal` for a class of Spark",
+        ),
+        Key::new("class", ValueType::SCALAR).about("Main class"),
+        Key::texts("arguments", 256).about("Arguments of the application"),
+        Key::table("conf").about("Table of settings. Values are strings, numbers or booleans"),
+        Key::new("conf.*", SETTING),
+        Key::text("properties_file").about("File of settings, in place of `spark-defaults.conf`"),
+        Key::new("jars", LIST).about("Files or URIs"),
+        Key::new("py_files", LIST).about("Files or URIs"),
+        Key::new("files", LIST).about("Files or URIs"),
+        Key::new("archives", LIST).about("Files or URIs"),
+        Key::new("packages", LIST).about("Maven coordinates"),
+        Key::new("exclude_packages", LIST).about("Maven coordinates"),
+        Key::new("repositories", LIST).about("URLs of Maven repositories"),
+        Key::new("executors", ValueType::SCALAR).about("`--num-executors`"),
+        Key::new("executor_cores", ValueType::SCALAR).about("Number of cores"),
+        Key::new("total_executor_cores", ValueType::SCALAR).about("Number of cores"),
+        Key::new("driver_cores", ValueType::SCALAR).about("Number of cores"),
+        Key::text("executor_memory").about("Size as Spark writes it, such as `\"2g\"`"),
+        Key::text("driver_memory").about("Size as Spark writes it, such as `\"2g\"`"),
+        Key::new("driver_java_options", ValueType::SCALAR).about("`--driver-java-options`"),
+        Key::new("engine_uri", ValueType::SCALAR).about("`--engine-uri`"),
+        Key::new("lease", DURATION).default("30s").about("The [driver's lease](spark.md#the-drivers-lease)"),
+    ],
+    includes: &[],
+};
 
 /// A Spark application as the arguments of `tepui spark submit`.
 #[derive(Debug, Default)]
@@ -79,7 +113,7 @@ pub(super) fn read(
             }
         }
 
-        let lease_ms = read_ms(section, "lease").unwrap_or(DEFAULT_LEASE_MS);
+        let lease_ms = read_ms(section, "lease");
         let application = read_application(section, dir);
         spec.task.spark = Some(SparkDriver { lease_ms });
         spec.task.args.clone_from(&application);
@@ -95,7 +129,7 @@ fn read_application(section: &mut Section<'_>, dir: &Path) -> Vec<String> {
     }
 
     let mut application = vec![resolve(&written, dir)];
-    application.extend(section.texts("arguments", MAX_ARGUMENTS).unwrap_or_default());
+    application.extend(section.texts("arguments").unwrap_or_default());
     application
 }
 
@@ -105,7 +139,7 @@ fn read_flags(section: &mut Section<'_>, dir: &Path) -> Vec<String> {
         if key.ends_with("memory") && section.peek(key).is_some_and(|value| !value.is_str()) {
             section.reject(key, "expected a size as Spark writes it, such as \"2g\"");
         }
-        flags.extend(read_scalar(section, key).map(|value| format!("--{flag}={value}")));
+        flags.extend(section.optional_scalar(key).map(|value| format!("--{flag}={value}")));
     }
 
     let mut add_list = |flag: &str, items: Vec<String>| {
@@ -150,24 +184,11 @@ fn read_settings(section: &mut Section<'_>, prefix: &str, settings: &mut BTreeMa
             section.reject(&key, "the job's `name` is also the application's; remove this setting");
         } else if name == "spark.yarn.maxAppAttempts" {
             section.reject(&key, "the job decides about attempts; set its `retries`");
-        } else if let Some(value) = read_scalar(section, &key)
+        } else if let Some(value) = section.optional_scalar(&key)
             && settings.insert(name, value).is_some()
         {
             section.report(&key, "this setting is also set with other quotes; remove one");
         }
-    }
-}
-
-/// Reads a string, a number or a boolean as text.
-fn read_scalar(section: &mut Section<'_>, key: &str) -> Option<String> {
-    match section.peek(key).cloned() {
-        Some(Value::Integer(number)) => {
-            section.number(key, 0.0, f64::MIN, f64::MAX);
-            Some(number.to_string())
-        }
-        Some(Value::Float(_)) => Some(section.number(key, 0.0, f64::MIN, f64::MAX).to_string()),
-        Some(Value::Boolean(_)) => Some(section.boolean(key, false).to_string()),
-        _ => section.optional_text(key),
     }
 }
 

@@ -305,3 +305,19 @@ fn a_denial_lists_the_keys_that_need_a_permission() {
     }
     assert_eq!(JobFile::parse(HEAD).unwrap().explain_denial(), None);
 }
+
+/// The core has defaults of its own, for stored jobs and those that come from no file.
+#[test]
+fn the_core_has_the_defaults_of_the_declared_keys() {
+    use tepui_jobs_core::schedule::Schedule;
+    use tepui_jobs_core::spec::{HealthCheck, JobKind, ReadinessCheck};
+
+    let text = "kind = 'batch'\ncommand = 'x'\nhealth = {}\nreadiness = {}\nschedule = { cron = '@daily' }";
+    let spec = super::read::read_job(&mut Section::root(text.parse().unwrap(), &[KEYS], &mut Vec::new()));
+
+    let mut expected = JobSpec::new("", JobKind::Batch, "x");
+    expected.task.health = Some(HealthCheck::default());
+    expected.task.readiness = Some(ReadinessCheck::default());
+    expected.schedule = Some(Schedule::new("@daily"));
+    assert_eq!(spec, expected);
+}

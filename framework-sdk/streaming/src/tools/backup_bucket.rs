@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tepui_job_file::section::Section;
 
-use crate::language::job::{BucketUse, JobError, Problem, read_bucket_access};
+use crate::language::job::{BUCKET_KEYS, BucketUse, JobError, Problem, read_bucket_access};
 use crate::storage::backends::bucket::ObjectReader;
 use crate::storage::{Bucket, Storage, StorageLocation};
 
@@ -24,7 +24,7 @@ impl BackupBucket {
     /// If one of them is invalid.
     pub fn new(prefix: &str, settings: toml::Table) -> Result<Self, JobError> {
         let mut problems = Vec::new();
-        let mut section = Section::root(settings, &mut problems);
+        let mut section = Section::root(settings, &[BUCKET_KEYS], &mut problems);
         let access = read_bucket_access(&mut section, prefix, BucketUse::Backup);
         section.finish();
         if !problems.is_empty() {

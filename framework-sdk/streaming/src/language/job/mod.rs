@@ -4,8 +4,8 @@
 //! keys are rejected. The rest of the crate sees only validated jobs.
 //!
 //! ```text
-//! parse/       TOML → Job: typed access with key paths, rules and limits, units, key overrides
-//! spec/        the validated job, with the types and validation of each section
+//! parse/       TOML → Job: the root of the declared keys, rules and limits, key overrides
+//! spec/        the validated job, with the keys, types and validation of each section
 //!   source.rs, sink.rs, checkpoint.rs   the source, the sink, and where state is stored
 //!   kafka.rs, receiver.rs               Kafka clusters and topics; HTTP and TCP sources
 //!   registry.rs                         schema registries, Avro output and change streams
@@ -54,6 +54,8 @@ pub use expr::term::{Term, Uncomputable};
 pub use file::{decode_job_text, read_job_text};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
+#[doc(hidden)]
+pub use parse::keys::KEYS;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS, MAX_OPERATORS};
 pub use pattern_budget::PatternBudget;
 pub(crate) use revisions::Revisions;
@@ -63,7 +65,7 @@ pub(crate) use signature::Signature;
 pub(crate) use spec::NullKeys;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
-pub(crate) use spec::bucket::{BucketConfig, BucketUse, is_valid_segment, read_bucket_access};
+pub(crate) use spec::bucket::{BUCKET_KEYS, BucketConfig, BucketUse, is_valid_segment, read_bucket_access};
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
 pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};

@@ -208,13 +208,12 @@ impl Rules {
     /// Reads the key `rules`: the oldest rules that the job may continue under. It names a version, so that a job file
     /// that adopts these rules does not adopt later ones.
     pub(super) fn read(root: &mut Section<'_>) -> Option<Self> {
-        let is_set = root.has("rules");
-        let number = root.integer("rules", Self::default().number().into(), 0, u64::from(u32::MAX));
+        let number = root.optional_integer("rules")?;
         let rules = [Self::V3, Self::V4].into_iter().find(|rules| u64::from(rules.number()) == number);
         if rules.is_none() {
             root.report("rules", "must be 3 or 4; without the key, a job keeps the rules of its position");
         }
-        if is_set { rules } else { None }
+        rules
     }
 
     /// Returns the corrections that `job` would gain by moving from these rules to `newer`.

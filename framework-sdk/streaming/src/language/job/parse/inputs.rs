@@ -3,6 +3,7 @@
 
 use toml::Table;
 
+use super::keys::KEYS;
 use super::section::Section;
 use super::validate::MAX_TABLES;
 use crate::language::job::error::JobError;
@@ -25,7 +26,7 @@ impl Inputs {
         let table: Table =
             toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
         let mut problems = Vec::new();
-        let inputs = Self::read(Section::root(table, &mut problems));
+        let inputs = Self::read(Section::root(table, &[KEYS], &mut problems));
         if problems.is_empty() { Ok(inputs) } else { Err(JobError::from_reader(problems)) }
     }
 

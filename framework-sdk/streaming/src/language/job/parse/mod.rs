@@ -2,6 +2,7 @@
 
 pub(super) mod edit;
 pub(super) mod inputs;
+pub(super) mod keys;
 pub(super) mod validate;
 
 pub(super) use tepui_job_file::{section, units};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use toml::Table;
 
+use super::keys::KEYS;
 use super::read_zone;
 use super::section::Section;
 use crate::language::job::error::JobError;
@@ -32,12 +33,9 @@ pub(crate) const MAX_COLUMNS: usize = 256;
 /// SQL needs one for each computed column.
 pub(crate) const MAX_OPERATORS: usize = MAX_COLUMNS + 32;
 pub(crate) const MAX_TABLES: usize = 16;
-/// Chosen so that the slots and state references of the largest job fit in the register.
-const MAX_SLOTS: u64 = 32;
 pub(crate) const MAX_BATCH_RECORDS: u64 = 1_000_000;
 /// A batch with fewer records is hardly faster: its fixed cost dominates.
 const SMALL_BATCH_RECORDS: u64 = 100;
-const MAX_BATCH_BYTES: u64 = 256 << 20;
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 
 pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
@@ -58,7 +56,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     }
 
     let mut problems = Vec::new();
-    let job = read_job(Section::root(table, &mut problems), text, Rules::default());
+    let job = read_job(Section::root(table, &[KEYS], &mut problems), text, Rules::default());
     if problems.is_empty() && job.has_ambiguous_sink() {
         let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
         return Err(JobError::single("sink.path", message.to_owned()));
@@ -76,7 +74,7 @@ pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Option<Job> {
 
     let mut problems = Vec::new();
     let table = toml::from_str(&job.text).unwrap_or_default();
-    let reread = read_job(Section::root(table, &mut problems), &job.text, rules);
+    let reread = read_job(Section::root(table, &[KEYS], &mut problems), &job.text, rules);
     if !problems.is_empty() {
         return None;
     }
@@ -106,13 +104,13 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         );
     }
 
-    let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
+    let role = root.text_or_default("role");
     if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
         root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
     }
     let user = root.has("user").then(|| root.text("user"));
     let secrets = read_secrets(&mut root);
-    let slots = root.integer("slots", 4, 1, MAX_SLOTS);
+    let slots = root.integer("slots");
 
     let mut source = root.section("source", read_source);
     let mut columns = source.columns.clone();
@@ -127,7 +125,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         context.usage.get_mut().pattern_mistakes.extend(notation.list_pattern_mistakes());
     }
 
-    let operators = root.sections("operators", MAX_OPERATORS, |section| {
+    let operators = root.sections("operators", |section| {
         let operator = read_operator(section, &columns, &tables, &context)?;
         context.pass_operator(&operator, &columns);
         operator.apply_schema(&mut columns);
@@ -155,9 +153,9 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let (has_batch_interval, has_max_records, batch) =
         root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
     let executors = root.section("executors", |s| Executors {
-        count: to_u32(s.integer("count", 2, 1, 1000)),
-        cpus: s.number("cpus", 0.5, 0.01, 1024.0),
-        mem_mib: s.mebibytes("mem", 128, 16, 1 << 22),
+        count: to_u32(s.integer("count")),
+        cpus: s.number("cpus"),
+        mem_mib: s.mebibytes("mem"),
     });
     if let Some(receiver) = source.receiver()
         && u64::from(executors.count) < receiver.copies
@@ -168,7 +166,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         );
     }
 
-    let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem", 4096, 16, 1 << 22));
+    let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem"));
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
@@ -292,8 +290,7 @@ fn read_operator(
             return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
         }
         ["project"] => {
-            let projections =
-                section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns, context));
+            let projections = section.sections("project", |s| read_projection(s, columns, context));
             if projections.is_empty() {
                 section.report("project", "must list at least one column");
             }
@@ -348,10 +345,10 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column], context: &Cont
 
 fn read_batch(section: &mut Section<'_>) -> Batch {
     Batch {
-        interval: Duration::from_millis(section.integer("interval_ms", 1000, 10, 3_600_000)),
-        max_records: section.integer("max_records", 100_000, 1, MAX_BATCH_RECORDS),
-        max_bytes: section.bytes("max_bytes", 32 << 20, 1024, MAX_BATCH_BYTES),
-        slot_timeout: Duration::from_millis(section.integer("slot_timeout_ms", 30_000, 100, 3_600_000)),
+        interval: Duration::from_millis(section.integer("interval_ms")),
+        max_records: section.integer("max_records"),
+        max_bytes: section.bytes("max_bytes"),
+        slot_timeout: Duration::from_millis(section.integer("slot_timeout_ms")),
     }
 }
 
@@ -360,12 +357,11 @@ fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure 
     // If the fixed cost of a batch exceeds the target, the limit sinks to this bound, which then sets the throughput.
     let min_records = (batch.max_records / 100).max(batch.max_records.div_ceil(2).min(SMALL_BATCH_RECORDS));
     BackPressure {
-        enabled: section.boolean("enabled", true),
-        target: Duration::from_millis(section.integer("target_ms", interval_ms.max(50), 10, 3_600_000)),
-        min_records: section.integer("min_records", min_records, 1, batch.max_records),
-        // The defaults are Spark's. Outside these bounds the batch size would oscillate around its target.
-        proportional: section.number("proportional", 1.0, 0.1, 1.0),
-        integral: section.number("integral", 0.2, 0.0, 0.5),
-        derivative: section.number("derivative", 0.0, 0.0, 0.2),
+        enabled: section.boolean("enabled"),
+        target: Duration::from_millis(section.optional_integer("target_ms").unwrap_or(interval_ms.max(50))),
+        min_records: section.optional_integer_up_to("min_records", batch.max_records).unwrap_or(min_records),
+        proportional: section.number("proportional"),
+        integral: section.number("integral"),
+        derivative: section.number("derivative"),
     }
 }

@@ -3,17 +3,37 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::output_columns;
-use super::selection::Selection;
+use super::selection::{self, Selection};
 use super::window::{MAX_GROUPS_PER_RECORD, MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::time::Zone;
 use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
-const MAX_AGGREGATES: usize = 64;
-const MAX_KEYS: usize = 16;
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "aggregate",
+    keys: &[
+        Key::texts("keys", 16).about("Up to {max} grouping columns"),
+        Key::tables("values", 64).default_note("required without `keys`").about("1 to {max} aggregates"),
+        Key::choice("values[].function", &FUNCTIONS).required().about("See below"),
+        Key::text("values[].column")
+            .default_note("required, except for `count`")
+            .about("Input column. Without it, `count` counts records"),
+        Key::text("values[].as").required().about("Name of the value"),
+        Key::text("values[].by").about("Column that orders the records, for the functions that take it"),
+        Key::boolean("values[].descending").about("Reverse the order"),
+        Key::number("values[].fraction", 0.0, 1.0).about("Fraction of a percentile, {min} to {max}"),
+        Key::text("values[].separator").default(",").about("Text between the joined values"),
+        Key::duration("expire_after", MIN_WINDOW, MAX_WINDOW).default_note("never").about(
+            "Without `[window]`: forget a key after this time without a record; {min} to {max}. No effect \
+             in a finite job",
+        ),
+    ],
+    includes: &[selection::KEYS],
+};
 
 /// Aggregation by key, running or within windows of event time.
 #[derive(Clone, Debug)]
@@ -238,7 +258,7 @@ pub(crate) fn read_aggregate(
 
     let window = has_window.then(|| root.section("window", |s| read_window(s, declared_zone)));
     let aggregate = root.section("aggregate", |s| {
-        let expire_after_ms = s.duration("expire_after", MIN_WINDOW, MAX_WINDOW).map(millis);
+        let expire_after_ms = s.optional_duration("expire_after").map(millis);
         if has_window && expire_after_ms.is_some() {
             s.report(
                 "expire_after",
@@ -247,9 +267,9 @@ pub(crate) fn read_aggregate(
         }
 
         let (window, zone) = window.unwrap_or((Window::Running { expire_after_ms }, None));
-        let keys = read_keys(s, columns, MAX_KEYS).unwrap_or_default();
+        let keys = read_keys(s, columns).unwrap_or_default();
         let has_values = s.has("values");
-        let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
+        let values = s.sections("values", |s| read_aggregate_value(s, columns));
         // An empty list is a mistake, whereas a job that only wants the keys omits it.
         if values.is_empty() && (has_values || keys.is_empty()) {
             s.report("values", "must list at least one value");
@@ -284,8 +304,8 @@ fn check_groups_per_record(root: &mut Section<'_>, aggregate: &Aggregate, column
 }
 
 /// Reads `keys`, a list of names from `columns`.
-pub(super) fn read_keys(section: &mut Section<'_>, columns: &[Column], limit: usize) -> Option<Vec<String>> {
-    let keys = section.texts("keys", limit)?;
+pub(super) fn read_keys(section: &mut Section<'_>, columns: &[Column]) -> Option<Vec<String>> {
+    let keys = section.texts("keys")?;
     for (index, key) in keys.iter().enumerate() {
         if !columns.iter().any(|c| c.name == *key) {
             let message = format!("unknown column `{key}`{}", expr::available_columns(columns));
@@ -297,7 +317,7 @@ pub(super) fn read_keys(section: &mut Section<'_>, columns: &[Column], limit: us
 
 fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
     let is_median = section.peek("function").and_then(toml::Value::as_str) == Some("median");
-    let function = section.choice("function", &FUNCTIONS, None);
+    let function = section.choice("function", &FUNCTIONS);
     let name = section.text("as");
     if function != AggregateFunction::Count && !section.has("column") {
         section.report("column", "missing: every function except `count` needs a column");
@@ -342,10 +362,10 @@ fn read_parameters(
             if !section.has("fraction") {
                 section.report("fraction", "missing: set a number from 0 to 1, such as 0.95");
             }
-            parameters.fraction = section.number("fraction", 0.5, 0.0, 1.0);
+            parameters.fraction = section.number("fraction");
         }
         AggregateFunction::StringAgg | AggregateFunction::StringAggDistinct => {
-            parameters.separator = section.optional_text("separator").unwrap_or_else(|| ",".to_owned());
+            parameters.separator = section.text_or_default("separator");
             if function == AggregateFunction::StringAgg {
                 parameters.by = read_ordered_column(section, "by", columns);
             }
@@ -354,7 +374,7 @@ fn read_parameters(
         _ => return None,
     }
 
-    parameters.descending = section.boolean("descending", false);
+    parameters.descending = section.boolean("descending");
     Some(parameters)
 }
 

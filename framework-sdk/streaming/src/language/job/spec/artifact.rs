@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_sdk::artifacts::{ArtifactId, check_names};
 use tepui_sdk::v1;
 use toml::{Table, Value};
@@ -12,8 +13,18 @@ use toml::{Table, Value};
 use crate::language::job::parse::section::Section;
 use crate::language::job::{Job, JobError, edit};
 
-const MAX_ARTIFACTS: usize = 64;
-const MAX_PATHS: usize = 64;
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "Top level",
+    keys: &[
+        Key::tables("artifacts", 64)
+            .about("[Uploaded files](../operations/artifacts.md#streaming-jobs). `--file` writes this key"),
+        Key::text("artifacts[].name").required().about("Name of the file"),
+        Key::text("artifacts[].sha256").required().about("SHA-256 of its content, in hexadecimal"),
+        Key::boolean("artifacts[].executable").about("Make it executable"),
+        Key::texts("artifacts[].paths", 64).about("The paths that it stands for"),
+    ],
+    includes: &[],
+};
 
 /// An uploaded file of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +39,7 @@ pub(crate) struct JobArtifact {
 
 impl JobArtifact {
     pub(crate) fn read_all(root: &mut Section<'_>) -> Vec<Self> {
-        let all: Vec<Self> =
-            root.sections("artifacts", MAX_ARTIFACTS, Self::read).into_iter().flatten().collect();
+        let all: Vec<Self> = root.sections("artifacts", Self::read).into_iter().flatten().collect();
         if let Err(error) = check_names(all.iter().map(|artifact| artifact.name.as_str())) {
             root.report("artifacts", error.to_string());
         }
@@ -38,8 +48,8 @@ impl JobArtifact {
 
     fn read(section: &mut Section<'_>) -> Option<Self> {
         let name = section.text("name");
-        let executable = section.boolean("executable", false);
-        let paths = section.texts("paths", MAX_PATHS).into_iter().flatten().map(PathBuf::from).collect();
+        let executable = section.boolean("executable");
+        let paths = section.texts("paths").into_iter().flatten().map(PathBuf::from).collect();
         let id = ArtifactId::parse(&section.text("sha256"));
         if id.is_none() {
             section.report("sha256", "must have 64 lowercase hexadecimal digits");

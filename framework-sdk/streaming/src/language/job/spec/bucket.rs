@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use reqwest::Url;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::checkpoint::CheckpointBackend;
 use super::secrets::read_secret_path;
@@ -11,6 +12,39 @@ use super::shared_client::SharedClient;
 use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{parse_local_path, read_path};
+
+const ADDRESSING_STYLES: [(&str, bool); 2] = [("path", false), ("virtual", true)];
+
+pub(crate) const BUCKET_KEYS: KeyGroup = KeyGroup {
+    reference: "S3",
+    keys: &[
+        Key::text("endpoint")
+            .default_note("`AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL`, Amazon S3")
+            .about("`http(s)://host:port`"),
+        Key::text("region")
+            .default_note("`AWS_REGION`, `AWS_DEFAULT_REGION`, `\"us-east-1\"`")
+            .about("Region of the bucket"),
+        Key::path("credentials_file").about("File in the format of `~/.aws/credentials`, on every agent"),
+        Key::text("credentials_secret").about(
+            "Name of a [secret](../operations/secrets.md) in that format, instead of `credentials_file`",
+        ),
+        Key::boolean("instance_role")
+            .default_note("last resort, for Amazon S3 only")
+            .about("Always or never use the host's role; `true` excludes the two keys above"),
+        Key::boolean("anonymous").about("Use no credentials, for a public bucket"),
+        Key::choice("addressing_style", &ADDRESSING_STYLES)
+            .default("path")
+            .about("{choices}, which puts the bucket's name into the host name"),
+        Key::boolean("requester_pays").about("Accept the charges of a Requester Pays bucket"),
+        Key::text("kms_key_id")
+            .default_note("the bucket's encryption")
+            .about("ID, ARN or alias of the KMS key for new objects. Reading needs none"),
+        Key::path("ca_file")
+            .default_note("`AWS_CA_BUNDLE`, the host's CAs")
+            .about("PEM file of CAs, or the servers' self-signed certificates"),
+    ],
+    includes: &[],
+};
 
 /// The endpoint and credentials of a path in S3.
 #[derive(Clone, Debug)]
@@ -125,12 +159,11 @@ pub(crate) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as:
 
     let has_secret = section.has("credentials_secret");
     let credentials_file = read_secret_path(section, "credentials");
-    let instance_role = section.has("instance_role").then(|| section.boolean("instance_role", false));
+    let instance_role = section.has("instance_role").then(|| section.boolean("instance_role"));
     if instance_role == Some(true) && credentials_file.is_some() {
         section.report("instance_role", "cannot be combined with `credentials_file` or `credentials_secret`");
     }
 
-    let styles = [("path", false), ("virtual", true)];
     let config = BucketConfig {
         used_as,
         bucket,
@@ -140,9 +173,9 @@ pub(crate) fn read_bucket_access(section: &mut Section<'_>, rest: &str, used_as:
         has_secret,
         ca_file,
         instance_role,
-        is_anonymous: section.boolean("anonymous", false),
-        is_virtual_hosted: section.choice("addressing_style", &styles, Some(false)),
-        requester_pays: section.boolean("requester_pays", false),
+        is_anonymous: section.boolean("anonymous"),
+        is_virtual_hosted: section.choice("addressing_style", &ADDRESSING_STYLES),
+        requester_pays: section.boolean("requester_pays"),
         kms_key_id: section.optional_text("kms_key_id"),
     };
     check_request_settings(section, &config);

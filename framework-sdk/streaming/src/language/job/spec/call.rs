@@ -1,6 +1,7 @@
 //! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
 //! the job.
 
+use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_proto::artifact::URI_PREFIX;
 
 use crate::language::job::error::{JobError, Problem};
@@ -9,6 +10,18 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type};
 use crate::language::job::{FunctionRegistry, Job, Operator};
 use crate::language::value::{Column, Type};
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "operators",
+    keys: &[
+        Key::text("call").about("Name of a user-defined function"),
+        Key::table("columns")
+            .default_note("required with `call`")
+            .about("1 to 256 output columns, as `{ word = \"text\" }`; output is in name order"),
+        Key::text("columns.*"),
+    ],
+    includes: &[],
+};
 
 /// A `call` operator: a user-defined function that maps each record to zero or more records.
 #[derive(Clone, Debug)]

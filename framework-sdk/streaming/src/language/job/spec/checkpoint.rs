@@ -4,16 +4,33 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::bucket::{BucketAccess, BucketUse, read_files_path};
+use tepui_job_file::keys::{Key, KeyGroup};
+
+use super::bucket::{BUCKET_KEYS, BucketAccess, BucketUse, read_files_path};
 use super::shared_client::SharedClient;
 use crate::language::job::parse::section::Section;
 
 pub(crate) const CLUSTER_SCHEME: &str = "cluster://";
 /// Hidden, so that a job that reads its own directory does not take it for input.
 const LOCAL_DIR: &str = ".checkpoint";
-/// A sixteenth of the masters' default bound for one job.
-const DEFAULT_MAX_WAITING_BYTES: u64 = 256 << 20;
-const MAX_RETENTION: Duration = Duration::from_hours(3650 * 24);
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "checkpoint",
+    keys: &[
+        Key::path("path")
+            .default_note("[in the cluster](../streaming/checkpoints.md)")
+            .about("Shared directory, or [`s3://bucket/prefix`](../streaming/operations.md#state-in-s3)"),
+        Key::integer("shards", 1, 32).default("8").about("Shards of keyed state, {min} to {max}"),
+        Key::duration("dead_letter_retention", Duration::from_secs(1), Duration::from_hours(3650 * 24))
+            .about("Delete dead letters after this long, {min} to {max}"),
+        // The default is a sixteenth of the masters' default bound for one job.
+        Key::bytes("max_waiting_size", 0, 4 << 30).default("256MiB").about(
+            "Rows that wait for a rolled file have a \
+             [copy in the cluster](../streaming/file-output.md#backups) up to this size, {min} to {max}",
+        ),
+    ],
+    includes: &[BUCKET_KEYS],
+};
 
 /// Where state is stored: in the cluster, an S3 bucket, or a directory that every agent mounts at the same path.
 #[derive(Clone, Debug)]
@@ -40,10 +57,9 @@ pub(crate) enum CheckpointBackend {
 
 impl Checkpoint {
     pub(crate) fn read(section: &mut Section<'_>, job: &str) -> Self {
-        let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
-        let max_waiting_bytes = section.bytes("max_waiting_size", DEFAULT_MAX_WAITING_BYTES, 0, 4 << 30);
-        let dead_letter_retention =
-            section.duration("dead_letter_retention", Duration::from_secs(1), MAX_RETENTION);
+        let shards = usize::try_from(section.integer("shards")).unwrap_or(1);
+        let max_waiting_bytes = section.bytes("max_waiting_size");
+        let dead_letter_retention = section.optional_duration("dead_letter_retention");
         let local_dir = Path::new(LOCAL_DIR).join(job);
         let (path, backend) = read_backend(section, job);
         Self { path, shards, backend, local_dir, max_waiting_bytes, dead_letter_retention }

@@ -9,15 +9,14 @@ use std::path::{Path, PathBuf};
 use encoding_rs::{Encoding, ISO_2022_JP};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
-use super::bucket::{BucketAccess, BucketUse, read_files_path};
+use super::bucket::{BUCKET_KEYS, BucketAccess, BucketUse, read_files_path};
 use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
 use crate::language::job::pattern_budget;
 use crate::language::value::Column;
 
-const MAX_INCLUDE_PATTERNS: usize = 32;
-const MAX_SKIP_LINES: u64 = 10_000;
 /// Keys that apply only to CSV and TSV.
 const DELIMITED_KEYS: [&str; 9] = [
     "delimiter",
@@ -30,6 +29,91 @@ const DELIMITED_KEYS: [&str; 9] = [
     "empty_rows",
     "repeated_headers",
 ];
+
+const FORMATS: [(&str, FileFormat); 5] = [
+    ("csv", FileFormat::Csv),
+    ("tsv", FileFormat::Tsv),
+    ("jsonl", FileFormat::JsonLines),
+    ("lines", FileFormat::Lines),
+    ("parquet", FileFormat::Parquet),
+];
+const SKIP_OR_KEEP: [(&str, bool); 2] = [("skip", true), ("keep", false)];
+const COMPRESSIONS: [(&str, Compression); 4] = [
+    ("auto", Compression::Auto),
+    ("none", Compression::None),
+    ("gzip", Compression::Gzip),
+    ("zstd", Compression::Zstd),
+];
+const SIMILAR_FILES: [(&str, SimilarFiles); 3] =
+    [("fail", SimilarFiles::Fail), ("new", SimilarFiles::New), ("continue", SimilarFiles::Continue)];
+const ON_ARCHIVED: [(&str, bool); 2] = [("fail", false), ("skip", true)];
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "File source",
+    keys: &[
+        Key::path("path").required().about("Input directory, or [`s3://bucket/prefix`](#s3)"),
+        Key::texts("include", 32).about(
+            "Up to {max} case-sensitive patterns with `*` and `?`; only files whose name matches one are \
+             read",
+        ),
+        Key::choice("similar_files", &SIMILAR_FILES).default("fail").about(
+            "A file that [starts like a deleted one](../streaming/files.md#files-that-change) is `\"new\"`, \
+             or may `\"continue\"` it; `\"fail\"` stops in doubt",
+        ),
+        Key::boolean("recursive").about("Read all subdirectories, not only those named `key=value`"),
+        Key::choice("format", &FORMATS).default_note("from the file names").about("{choices}"),
+        Key::choice("compression", &COMPRESSIONS)
+            .default("auto")
+            .about("`\"auto\"` (by `.gz` or `.zst`), `\"none\"`, `\"gzip\"` or `\"zstd\"`"),
+        Key::text("pattern").about("Regular expression whose named groups are columns; implies `\"lines\"`"),
+        Key::choice("on_archived", &ON_ARCHIVED)
+            .default("fail")
+            .about("{choices} if unread [objects are archived](../streaming/s3.md#archived-objects)"),
+        Key::boolean("ignore_table_log").about(
+            "Read all files of a [lake table](../streaming/files.md#lake-tables), including those of \
+             deleted rows",
+        ),
+    ],
+    includes: &[DIALECT_KEYS, BUCKET_KEYS],
+};
+
+pub(super) const DIALECT_KEYS: KeyGroup = KeyGroup {
+    reference: "Dialect",
+    keys: &[
+        Key::text("encoding")
+            .default_note("`\"utf-8\"`")
+            .about("Such as `\"windows-1252\"` or `\"shift_jis\"`; a byte order mark overrides it"),
+        Key::integer("skip_lines", 0, 10_000)
+            .default("0")
+            .about("Lines to ignore at the start of each file, at most {max}"),
+        Key::new("delimiter", ValueType::Syntax("character"))
+            .default_note("detected")
+            .about("Field separator"),
+        Key::new("quote", ValueType::Syntax("character"))
+            .default_note("`'\"'`")
+            .about("`''` if fields are never quoted"),
+        Key::new("escape", ValueType::Syntax("character"))
+            .about("Escapes a quote within quotes; `'\\'` for Spark's output"),
+        Key::boolean("header")
+            .default("true")
+            .about("`false`: the fields are `columns`, in order (in a table, after the key)"),
+        Key::boolean("trim")
+            .default_note("detected")
+            .about("`true` removes spaces around unquoted fields; `false` keeps all"),
+        Key::boolean("ragged_rows").about("Ignore extra fields, and read missing ones as null"),
+        Key::choice("total_rows", &SKIP_OR_KEEP).about(
+            "{choices} rows whose first field is `Total` or `Grand total`, or is `Subtotal` and that sum \
+             the rows above",
+        ),
+        Key::choice("empty_rows", &SKIP_OR_KEEP)
+            .default_note("`\"skip\"`")
+            .about("`\"keep\"` reads a row of empty fields as nulls, as the CSV sink writes them"),
+        Key::choice("repeated_headers", &SKIP_OR_KEEP)
+            .default_note("exact ones are skipped")
+            .about("`\"skip\"`: in any letter case; `\"keep\"`: they are records"),
+    ],
+    includes: &[],
+};
 
 /// What a file is that begins with the records of a deleted one, if nothing else shows that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,16 +175,8 @@ pub enum FileFormat {
 }
 
 impl FileFormat {
-    const ALL: [Self; 5] = [Self::Csv, Self::Tsv, Self::JsonLines, Self::Lines, Self::Parquet];
-
     fn name(self) -> &'static str {
-        match self {
-            Self::Csv => "csv",
-            Self::Tsv => "tsv",
-            Self::JsonLines => "jsonl",
-            Self::Lines => "lines",
-            Self::Parquet => "parquet",
-        }
+        FORMATS.iter().find(|(_, format)| *format == self).map_or("", |(name, _)| name)
     }
 
     pub(crate) fn is_delimited(self) -> bool {
@@ -163,17 +239,10 @@ pub struct LinePattern(pub(crate) Regex);
 
 pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
     let (path, bucket) = read_files_path(section, BucketUse::Source);
-    let formats = FileFormat::ALL.map(|format| (format.name(), Some(format)));
     let implied = section.has("pattern").then_some(FileFormat::Lines);
-    let format = section.choice("format", &formats, Some(implied));
+    let format = section.optional_choice("format", &FORMATS).or(implied);
 
-    let compressions = [
-        ("auto", Compression::Auto),
-        ("none", Compression::None),
-        ("gzip", Compression::Gzip),
-        ("zstd", Compression::Zstd),
-    ];
-    let compression = section.choice("compression", &compressions, Some(Compression::Auto));
+    let compression = section.choice("compression", &COMPRESSIONS);
 
     if let Some(format) = format {
         reject_keys_of_other_formats(section, format);
@@ -190,18 +259,14 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         path,
         compression,
         format,
-        recursive: section.boolean("recursive", false),
-        include: section.texts("include", MAX_INCLUDE_PATTERNS).unwrap_or_default(),
+        recursive: section.boolean("recursive"),
+        include: section.texts("include").unwrap_or_default(),
         dialect: read_dialect(section),
-        similar_files: section.choice(
-            "similar_files",
-            &[("fail", SimilarFiles::Fail), ("new", SimilarFiles::New), ("continue", SimilarFiles::Continue)],
-            Some(SimilarFiles::Fail),
-        ),
+        similar_files: section.choice("similar_files", &SIMILAR_FILES),
         pattern,
         bucket,
-        ignore_table_log: section.boolean("ignore_table_log", false),
-        skips_archived: section.choice("on_archived", &[("fail", false), ("skip", true)], Some(false)),
+        ignore_table_log: section.boolean("ignore_table_log"),
+        skips_archived: section.choice("on_archived", &ON_ARCHIVED),
     }
 }
 
@@ -236,18 +301,14 @@ pub(crate) fn read_dialect(section: &mut Section<'_>) -> Dialect {
         quote,
         escape,
         encoding: read_encoding(section),
-        has_header: section.boolean("header", true),
-        skip_lines: section.integer("skip_lines", 0, 0, MAX_SKIP_LINES),
-        trim: section.has("trim").then(|| section.boolean("trim", false)),
-        ragged_rows: section.boolean("ragged_rows", false),
-        skip_total_rows: read_skip(section, "total_rows"),
-        skip_empty_rows: read_skip(section, "empty_rows"),
-        skip_repeated_headers: read_skip(section, "repeated_headers"),
+        has_header: section.boolean("header"),
+        skip_lines: section.integer("skip_lines"),
+        trim: section.has("trim").then(|| section.boolean("trim")),
+        ragged_rows: section.boolean("ragged_rows"),
+        skip_total_rows: section.optional_choice("total_rows", &SKIP_OR_KEEP),
+        skip_empty_rows: section.optional_choice("empty_rows", &SKIP_OR_KEEP),
+        skip_repeated_headers: section.optional_choice("repeated_headers", &SKIP_OR_KEEP),
     }
-}
-
-fn read_skip(section: &mut Section<'_>, key: &str) -> Option<bool> {
-    section.choice(key, &[("skip", Some(true)), ("keep", Some(false))], Some(None))
 }
 
 fn read_character(section: &mut Section<'_>, key: &str) -> Option<u8> {

@@ -1,6 +1,7 @@
 //! Settings and columns of the `generator` and `nexmark` sources.
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::source::{SourceProperties, SourceSpec};
 use crate::language::value::{Column, Type};
@@ -28,6 +29,37 @@ pub(crate) const NEXMARK_COLUMNS: &[(&str, Type)] = &[
     ("state", Type::Text),
     ("time", Type::Time),
 ];
+
+/// Per partition.
+const MAX_GENERATED_PER_SECOND: u64 = 1_000_000;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Generator and NEXMark sources",
+    keys: &[
+        Key::integer("records_per_second", 1, MAX_GENERATED_PER_SECOND)
+            .default("1000")
+            .about("Rate per partition, {min} to {max}"),
+        Key::integer("records", 1, 1_000_000_000_000)
+            .default_note("unbounded")
+            .about("Records per partition, 1 to 10¹²; makes the job finite"),
+        Key::boolean("paced")
+            .default("true")
+            .about("`false` generates as fast as the job reads, with the same event times"),
+    ],
+    includes: &[],
+};
+
+pub(super) const PARTITION_KEYS: KeyGroup = KeyGroup {
+    reference: "Generator and NEXMark sources",
+    keys: &[Key::integer("partitions", 1, 1000).default("1").about("Number of partitions, {min} to {max}")],
+    includes: &[],
+};
+
+pub(super) const NEXMARK_KEYS: KeyGroup = KeyGroup {
+    reference: "Generator and NEXMark sources",
+    keys: &[Key::integer("seed", 0, i64::MAX.unsigned_abs()).default("0").about("Random seed, not negative")],
+    includes: &[],
+};
 
 /// Generates numbered records (`source/generator.rs`) or NEXMark events (`source/nexmark.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -8,15 +8,17 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 pub use self::oauth::{KafkaOauth, TokenEndpoint, TokenSource};
 pub use self::start::{KafkaStart, StartPoint};
 use super::receiver::{TlsFiles, read_tls};
-use super::registry::MessageDecoding;
+use super::registry::{DECODING_KEYS, MessageDecoding};
 use super::secrets::{read_password_path, secret_name};
 use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
+use crate::language::value::Type;
 
 const MAX_GROUP_BYTES: usize = 255;
 
@@ -40,6 +42,76 @@ const SINK_FILE_KEYS: FileKeys = [
     "sink.oauth.client_secret_file",
     "sink.oauth.ca_file",
 ];
+
+pub(super) const MESSAGE_PARTS: [(&str, (Taken, Option<Type>)); 7] = [
+    ("value", (Taken::Value, None)),
+    ("key", (Taken::Key, None)),
+    ("partition", (Taken::Partition, Some(Type::Int))),
+    ("offset", (Taken::Offset, Some(Type::Int))),
+    ("timestamp", (Taken::Timestamp, Some(Type::Time))),
+    ("deleted", (Taken::Deleted, Some(Type::Bool))),
+    ("envelope", (Taken::Envelope, None)),
+];
+const MECHANISMS: [(&str, KafkaMechanism); 3] = [
+    ("plain", KafkaMechanism::Plain),
+    ("scram-sha-256", KafkaMechanism::ScramSha256),
+    ("scram-sha-512", KafkaMechanism::ScramSha512),
+];
+pub(super) const COMPRESSIONS: [(&str, KafkaCompression); 5] = [
+    ("none", KafkaCompression::None),
+    ("gzip", KafkaCompression::Gzip),
+    ("snappy", KafkaCompression::Snappy),
+    ("lz4", KafkaCompression::Lz4),
+    ("zstd", KafkaCompression::Zstd),
+];
+pub(super) const ON_GAP: [(&str, OnGap); 2] = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
+
+pub(super) const SOURCE_KEYS: KeyGroup = KeyGroup {
+    reference: "Kafka source",
+    keys: &[
+        Key::choice("format", &MessageFormat::NAMES).default("json").about(
+            "Message value: one `\"json\"` object, one `\"csv\"` record, or \
+             [`\"avro\"`, `\"protobuf\"` or `\"json_schema\"`](#schemas)",
+        ),
+        Key::text("mirror_group")
+            .about("Consumer group that gets a [copy of the position](../streaming/kafka.md#lag-monitors)"),
+        Key::choice("on_gap", &ON_GAP)
+            .default("fail")
+            .about("{choices} if unread messages were deleted, or a partition was truncated"),
+        Key::boolean("skip_tombstones").about("Filter out messages without a value"),
+        Key::choice("columns[].from", &MESSAGE_PARTS).default("value").about(
+            "`\"value\"`, `\"key\"`, `\"partition\"` (`int`), `\"offset\"` (`int`) or `\"timestamp\"` \
+             (`time`); with `envelope`, also `\"deleted\"` (`bool`) or `\"envelope\"`",
+        ),
+    ],
+    includes: &[start::KEYS, CONNECTION_KEYS, DECODING_KEYS],
+};
+
+pub(super) const CONNECTION_KEYS: KeyGroup = KeyGroup {
+    reference: "Kafka connection",
+    keys: &[
+        Key::text("brokers").required().about("Comma-separated `host:port` list"),
+        Key::text("topic").required().about("Topic name"),
+        Key::boolean("tls")
+            .default_note("`true` with `ca_file` or a certificate, else `false`")
+            .about("Connect with TLS"),
+        Key::path("ca_file")
+            .default_note("the host's and the public web CAs")
+            .about("PEM file of CAs, or the servers' self-signed certificates"),
+        Key::path("tls_cert_file").about("[Client certificate](../streaming/kafka.md#tls), in PEM"),
+        Key::path("tls_key_file").about("Its key, in PEM"),
+        Key::text("tls_cert_secret").about("Name of a secret, instead of `tls_cert_file`"),
+        Key::text("tls_key_secret").about("Name of a secret, instead of `tls_key_file`"),
+        Key::text("user").about("SASL user"),
+        Key::path("password_file").default_note("required with `user`").about("File with the SASL password"),
+        Key::text("password_secret")
+            .about("Name of a [secret](../operations/secrets.md#streaming-jobs), instead of `password_file`"),
+        Key::choice("mechanism", &MECHANISMS)
+            .default("scram-sha-512")
+            .about("With `user`: `\"scram-sha-512\"`, `\"scram-sha-256\"` or `\"plain\"`"),
+    ],
+    includes: &[oauth::KEYS],
+};
 
 /// Connection settings of a Kafka cluster.
 #[derive(Clone, Debug)]
@@ -165,7 +237,8 @@ impl KafkaCluster {
 
         let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
         let client_certificate = read_tls(section);
-        let tls = section.boolean("tls", ca_file.is_some() || client_certificate.is_some());
+        let tls =
+            section.optional_boolean("tls").unwrap_or(ca_file.is_some() || client_certificate.is_some());
         if client_certificate.is_some() && !tls {
             section.report("tls", "must not be false with a client certificate");
         }
@@ -174,15 +247,7 @@ impl KafkaCluster {
         }
 
         let login = section.has("user").then(|| KafkaLogin {
-            mechanism: section.choice(
-                "mechanism",
-                &[
-                    ("plain", KafkaMechanism::Plain),
-                    ("scram-sha-256", KafkaMechanism::ScramSha256),
-                    ("scram-sha-512", KafkaMechanism::ScramSha512),
-                ],
-                Some(KafkaMechanism::ScramSha512),
-            ),
+            mechanism: section.choice("mechanism", &MECHANISMS),
             user: section.text("user"),
             password_file: read_password_path(section).unwrap_or_else(|| read_path(section, "password_file")),
         });
@@ -230,14 +295,7 @@ impl KafkaCluster {
 
 impl KafkaCompression {
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
-        let codecs = [
-            ("none", Self::None),
-            ("gzip", Self::Gzip),
-            ("snappy", Self::Snappy),
-            ("lz4", Self::Lz4),
-            ("zstd", Self::Zstd),
-        ];
-        section.choice("compression", &codecs, Some(Self::None))
+        section.choice("compression", &COMPRESSIONS)
     }
 }
 
@@ -245,7 +303,7 @@ impl KafkaTopic {
     /// Reads every setting except the columns.
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
         let (from, start) = start::read_from(section);
-        let format = section.choice("format", &MessageFormat::NAMES, Some(MessageFormat::Json));
+        let format = section.choice("format", &MessageFormat::NAMES);
         let cluster = KafkaCluster::read(section);
         let topic = read_topic(section);
         Self {
@@ -254,15 +312,11 @@ impl KafkaTopic {
             topic,
             format,
             taken: Vec::new(),
-            skip_tombstones: section.boolean("skip_tombstones", false),
+            skip_tombstones: section.boolean("skip_tombstones"),
             from,
             start,
             mirror_group: read_group(section, "mirror_group"),
-            on_gap: section.choice(
-                "on_gap",
-                &[("fail", OnGap::Fail), ("skip", OnGap::Skip)],
-                Some(OnGap::Fail),
-            ),
+            on_gap: section.choice("on_gap", &ON_GAP),
         }
     }
 }

@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::kafka::{MessageFormat, OnGap, Taken};
-use super::restart::{RestartPolicy, read_restart_policy};
+use tepui_job_file::keys::{Key, KeyGroup};
+
+use super::kafka::{MessageFormat, ON_GAP, OnGap, Taken};
+use super::restart::{self, RestartPolicy, read_restart_policy};
 use super::secrets::read_secret_path;
 use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
@@ -12,7 +14,47 @@ use crate::language::job::parse::validate::parse_local_path;
 
 /// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
 const AGENT_PLACEHOLDER: &str = "{agent}";
-const MAX_RETIRED_AGENTS: usize = 1000;
+
+const FORMATS: [(&str, MessageFormat); 2] = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "HTTP and TCP sources",
+    keys: &[
+        Key::text("listen").required().about("IP address and port, such as `\"0.0.0.0:8088\"`"),
+        Key::path("wal")
+            .default_note("provided by the agent")
+            .about("WAL directory on each agent's local disk; `{agent}` expands to the agent ID"),
+        Key::choice("format", &FORMATS)
+            .default("json")
+            .about("`\"json\"` objects, or one `\"csv\"` record per line"),
+        Key::integer("copies", 1, 2)
+            .default("2")
+            .about("Agents that store a record before it is acknowledged, {min} or {max}"),
+        Key::path("tls_cert_file").about("PEM certificate chain; senders must then use TLS"),
+        Key::path("tls_key_file").about("Its PEM key, without a passphrase"),
+        Key::text("tls_cert_secret").about("Name of a secret, instead of `tls_cert_file`"),
+        Key::text("tls_key_secret").about("Name of a secret, instead of `tls_key_file`"),
+        Key::texts("retired_agents", 1000).about(
+            "IDs of agents that get no receiver, and whose WALs the job no longer waits for; also IDs of \
+             missing disks to give up",
+        ),
+        Key::bytes("max_backlog", 1 << 20, 1 << 50)
+            .default("1GiB")
+            .about("WAL size per disk above which senders must wait, at least {min}"),
+        Key::choice("on_gap", &ON_GAP).default("fail").about("{choices} if acknowledged records are lost"),
+    ],
+    includes: &[restart::RECEIVER_KEYS],
+};
+
+pub(super) const HTTP_KEYS: KeyGroup = KeyGroup {
+    reference: "HTTP and TCP sources",
+    keys: &[
+        Key::boolean("numbered").about("Require sequence numbers, for exactly-once"),
+        Key::path("token_file").about("File with a token that senders pass as `Authorization: Bearer`"),
+        Key::text("token_secret").about("Name of a secret, instead of `token_file`"),
+    ],
+    includes: &[],
+};
 
 /// Settings of a receiver: where it listens and where it keeps its write-ahead logs (WALs).
 #[derive(Clone, Debug)]
@@ -72,10 +114,8 @@ impl Receiver {
             Some(text) => parse_local_path(section, "wal", &text, "local paths and file:// URIs"),
             None => PathBuf::new(),
         };
-        let formats = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
-        let gaps = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
         let (numbered, token_file) = match protocol {
-            Protocol::Http => (section.boolean("numbered", false), read_secret_path(section, "token")),
+            Protocol::Http => (section.boolean("numbered"), read_secret_path(section, "token")),
             Protocol::Tcp => (false, None),
         };
 
@@ -83,16 +123,16 @@ impl Receiver {
             protocol,
             listen,
             wal,
-            copies: section.integer("copies", 2, 1, 2),
+            copies: section.integer("copies"),
             numbered,
             token_file,
-            max_backlog: section.bytes("max_backlog", 1 << 30, 1 << 20, 1 << 50),
-            on_gap: section.choice("on_gap", &gaps, Some(OnGap::Fail)),
-            format: section.choice("format", &formats, Some(MessageFormat::Json)),
+            max_backlog: section.bytes("max_backlog"),
+            on_gap: section.choice("on_gap", &ON_GAP),
+            format: section.choice("format", &FORMATS),
             taken: Vec::new(),
             restarts: section.section("supervision", read_restart_policy),
             tls: read_tls(section),
-            retired_agents: section.texts("retired_agents", MAX_RETIRED_AGENTS).unwrap_or_default(),
+            retired_agents: section.texts("retired_agents").unwrap_or_default(),
         }
     }
 

@@ -11,9 +11,11 @@ mod semantic_type;
 use std::path::{Path, PathBuf};
 
 use reqwest::Url;
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
 pub(crate) use self::changes::{Debezium, MirrorKey, OnTruncate, UNCHANGED_VALUE, list_unchanged_forms};
 pub(crate) use self::identity::{FieldIdentity, WHOLE_MESSAGE};
+pub(super) use self::output::AVRO_OUTPUT_KEYS;
 pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;
 use super::kafka::{MessageFormat, Taken};
@@ -25,7 +27,70 @@ use crate::language::value::{Type, Value};
 
 const MAX_URLS: usize = 8;
 pub(super) const MAX_ALIASES: usize = 16;
-const MAX_BAD_SCHEMA_IDS: usize = 1000;
+
+const KEY_FORMATS: [(&str, Option<MessageFormat>); 5] = [
+    ("text", None),
+    ("json", Some(MessageFormat::Json)),
+    ("avro", Some(MessageFormat::Avro)),
+    ("protobuf", Some(MessageFormat::Protobuf)),
+    ("json_schema", Some(MessageFormat::JsonSchema)),
+];
+const MESSAGE_INDEXES: [(&str, bool); 2] = [("with_maps", true), ("without_maps", false)];
+const ENCODINGS: [(&str, BytesEncoding); 3] =
+    [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
+
+pub(super) const DECODING_KEYS: KeyGroup = KeyGroup {
+    reference: "Schemas",
+    keys: &[
+        Key::choice("key_format", &KEY_FORMATS)
+            .default_note("`\"text\"`; `format` with `envelope`")
+            .about("{choices}"),
+        Key::texts("registry.bad_schema_ids", 1000)
+            .about("Up to {max} schema IDs or GUIDs whose messages are bad records"),
+        Key::integer("registry.max_undecodable", 1, 1 << 40)
+            .default("10")
+            .about("The job stops if a schema fails on this many messages before it decodes one"),
+        Key::text("registry.subject").default_note("`<topic>-key`, `<topic>-value`").about(
+            "Subject of requests for a schema; a context such as `\":.staging:\"` precedes the default",
+        ),
+        Key::choice("registry.message_indexes", &MESSAGE_INDEXES)
+            .about("Whether the producer counts Protobuf `map` fields as nested types: {choices}"),
+        Key::texts("message_types", identity::MAX_TYPES).default_note("any").about(
+            "Up to {max} full names of the [types](../streaming/schemas.md#several-types-of-message) that \
+             `number` and `only_in` apply to",
+        ),
+        Key::new("columns[].default", ValueType::SCALAR)
+            .about("Value for messages that lack the field. `optional = true` gives null"),
+        Key::choice("columns[].encoding", &ENCODINGS)
+            .default_note("`\"utf-8\"`; `\"hex\"` with `envelope`")
+            .about("Bytes as text: `\"utf-8\"`, `\"base64\"`, or `\"hex\"` as in `\\x00ff`"),
+    ],
+    includes: &[identity::KEYS, semantic_type::KEYS, changes::KEYS, SERVER_KEYS],
+};
+
+const SERVER_KEYS: KeyGroup = KeyGroup {
+    reference: "Schema registry",
+    keys: &[
+        Key::text("registry.url")
+            .required()
+            .about("Root of a Confluent-compatible API; up to 8 servers, separated by commas"),
+        Key::text("registry.user").about("User for Basic authentication"),
+        Key::path("registry.password_file")
+            .default_note("required with `user`")
+            .about("File with the password"),
+        Key::text("registry.password_secret").about("Name of a secret, instead of `password_file`"),
+        Key::path("registry.token_file").about("File with a bearer token, instead of `user`"),
+        Key::text("registry.token_secret").about("Name of a secret, instead of `token_file`"),
+        Key::path("registry.ca_file")
+            .default_note("the host's and the public web CAs")
+            .about("PEM file of CAs, or the servers' self-signed certificates"),
+        Key::path("registry.tls_cert_file").about("Client certificate, in PEM"),
+        Key::path("registry.tls_key_file").about("Its key, in PEM"),
+        Key::text("registry.tls_cert_secret").about("Name of a secret, instead of `tls_cert_file`"),
+        Key::text("registry.tls_key_secret").about("Name of a secret, instead of `tls_key_file`"),
+    ],
+    includes: &[],
+};
 
 /// Connection settings of a Confluent-compatible schema registry.
 #[derive(Clone, Debug)]
@@ -201,14 +266,8 @@ impl MessageDecoding {
     /// Reads the keys of a source whose values have `format`.
     pub(crate) fn read(section: &mut Section<'_>, format: MessageFormat, topic: &str) -> Self {
         let debezium = Debezium::read(section, format);
-        let key_formats = [
-            ("text", None),
-            ("json", Some(MessageFormat::Json)),
-            ("avro", Some(MessageFormat::Avro)),
-            ("protobuf", Some(MessageFormat::Protobuf)),
-            ("json_schema", Some(MessageFormat::JsonSchema)),
-        ];
-        let key_format = section.choice("key_format", &key_formats, Some(debezium.as_ref().map(|_| format)));
+        let key_format =
+            section.optional_choice("key_format", &KEY_FORMATS).unwrap_or(debezium.as_ref().map(|_| format));
         if format == MessageFormat::Csv && key_format.is_some() && debezium.is_none() {
             section.report("key_format", "must be `text` with `format = \"csv\"`");
         }
@@ -227,7 +286,7 @@ impl MessageDecoding {
         if !needs_registry && !formats.contains(&Some(MessageFormat::JsonSchema)) {
             section.report("registry", "has no effect; set `format` to `avro`, `protobuf` or `json_schema`");
         }
-        decoding.message_types = section.texts("message_types", identity::MAX_TYPES).unwrap_or_default();
+        decoding.message_types = section.texts("message_types").unwrap_or_default();
         section.section("registry", |section| {
             let subject = section.optional_text("subject");
             decoding.subjects = ["key", "value"].map(|part| match &subject {
@@ -236,11 +295,10 @@ impl MessageDecoding {
                 None => format!("{topic}-{part}"),
             });
 
-            let conventions = [("with_maps", Some(true)), ("without_maps", Some(false))];
-            decoding.counts_maps = section.choice("message_indexes", &conventions, Some(None));
+            decoding.counts_maps = section.optional_choice("message_indexes", &MESSAGE_INDEXES);
             decoding.registry = Some(SchemaRegistry::read(section));
-            decoding.bad_schema_ids = section.texts("bad_schema_ids", MAX_BAD_SCHEMA_IDS).unwrap_or_default();
-            decoding.max_undecodable = section.integer("max_undecodable", 10, 1, 1 << 40);
+            decoding.bad_schema_ids = section.texts("bad_schema_ids").unwrap_or_default();
+            decoding.max_undecodable = section.integer("max_undecodable");
         });
         decoding
     }
@@ -263,15 +321,13 @@ impl MessageDecoding {
 
         // A mirror writes bytes to a `bytea` column.
         let encoding = if self.debezium.is_some() { BytesEncoding::Hex } else { BytesEncoding::Utf8 };
-        let encodings =
-            [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
         let identity = FieldIdentity::read(section, self, part, format);
         self.fields.push(FieldOptions {
             identity,
-            aliases: section.texts("aliases", MAX_ALIASES).unwrap_or_default(),
+            aliases: section.texts("aliases").unwrap_or_default(),
             default: read_default(section, kind),
             semantic_type: SemanticType::read(section),
-            encoding: section.choice("encoding", &encodings, Some(encoding)),
+            encoding: section.optional_choice("encoding", &ENCODINGS).unwrap_or(encoding),
         });
     }
 
@@ -287,19 +343,7 @@ impl MessageDecoding {
 }
 
 fn read_default(section: &mut Section<'_>, kind: Type) -> Option<Value> {
-    if !section.has("default") {
-        return None;
-    }
-
-    let text = match section.peek("default") {
-        Some(toml::Value::Boolean(_)) => section.boolean("default", false).to_string(),
-        Some(&toml::Value::Integer(number)) => {
-            section.number("default", 0.0, f64::MIN, f64::MAX);
-            number.to_string()
-        }
-        Some(toml::Value::Float(_)) => section.number("default", 0.0, f64::MIN, f64::MAX).to_string(),
-        _ => section.optional_text("default")?,
-    };
+    let text = section.optional_scalar("default")?;
     let value = kind.parse(&text);
     if value.is_none() {
         section.report("default", format!("`{text}` is not a valid {kind}"));

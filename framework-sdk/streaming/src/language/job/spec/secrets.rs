@@ -16,9 +16,11 @@ use crate::language::job::{Job, JobError, edit};
 /// The directory of password secrets, relative to the working directory.
 const SECRETS_DIR: &str = STREAM_SECRETS_DIR;
 
+/// The source and the sink may each need one more.
+pub(crate) const MAX_SECRETS: usize = MAX_PER_CONTAINER - 2;
+
 pub(crate) fn read_secrets(root: &mut Section<'_>) -> Vec<String> {
-    // The source and the sink may each need one more.
-    let bindings = root.texts("secrets", MAX_PER_CONTAINER - 2).unwrap_or_default();
+    let bindings = root.texts("secrets").unwrap_or_default();
     for (index, binding) in bindings.iter().enumerate() {
         if let Err(error) = parse_binding(binding) {
             root.report(&format!("secrets[{index}]"), error.to_string());

@@ -7,6 +7,8 @@ mod warnings;
 
 use std::collections::BTreeSet;
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use super::aggregate::read_column;
 use super::{Job, Window};
 use crate::language::job::expr::parser::{parse_predicate, parse_term};
@@ -15,7 +17,25 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::{Correction, MAX_COLUMNS, Term};
 use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
-const MAX_TOP: u64 = 10_000;
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "aggregate",
+    keys: &[
+        Key::text("having").about("[Predicate](expressions.md#syntax) that a group must pass"),
+        Key::text("top.by").required().default_note("required with `top`").about(
+            "Column or expression to rank by, largest first. Not for session windows or running aggregates",
+        ),
+        Key::integer("top.n", 1, 10_000).default("1").about("Rows to keep per window, {min} to {max}"),
+        Key::text("filter").about("Predicate for the rows that `top` keeps"),
+        Key::tables("select", MAX_COLUMNS).default_note("all columns").about(
+            "The output: `{ column = \"shop\" }`, optionally with `as`, or \
+             `{ map = \"round(mean, 2)\", as = \"mean\" }`",
+        ),
+        Key::text("select[].column").about("Column of the group"),
+        Key::text("select[].map").about("Expression, instead of `column`"),
+        Key::text("select[].as").default_note("required with `map`").about("Output name"),
+    ],
+    includes: &[],
+};
 
 /// Selects the groups to emit, and their columns. The default emits all of both.
 #[derive(Clone, Debug, Default)]
@@ -183,7 +203,7 @@ fn read_top(
     }
 
     section.section("top", |s| {
-        let groups = usize::try_from(s.integer("n", 1, 1, MAX_TOP)).unwrap_or(usize::MAX);
+        let groups = usize::try_from(s.integer("n")).unwrap_or(usize::MAX);
         let text = Some(s.text("by")).filter(|text| !text.is_empty())?;
         if let Some(by) = columns.iter().position(|column| column.name == text) {
             if columns[by].kind == Type::Json {
@@ -206,7 +226,7 @@ fn read_top(
 
 fn read_select(section: &mut Section<'_>, columns: &[Column], context: &Context) -> Vec<(Column, String)> {
     let is_present = section.has("select");
-    let select = section.sections("select", MAX_COLUMNS, |s| read_output_column(s, columns, context));
+    let select = section.sections("select", |s| read_output_column(s, columns, context));
     if is_present && select.is_empty() {
         section.report("select", "must list at least one column");
     }

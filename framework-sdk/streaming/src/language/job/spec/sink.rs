@@ -14,6 +14,7 @@ mod webhook;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tepui_job_file::keys::{Key, KeyGroup, Kind, ValueType};
 
 use super::bucket::BucketAccess;
 use crate::language::job::parse::section::Section;
@@ -82,16 +83,22 @@ pub enum SinkTarget {
     Stdout,
 }
 
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink.kind",
+    keys: &[Key::new("kind", ValueType::Kind(&KINDS)).required().about("{choices}")],
+    includes: &[],
+};
+
 type ReadSink = fn(&mut Section<'_>, &[Column], &Path) -> Sink;
 
-/// The values of `sink.kind`, each with the reader of its keys.
-const KINDS: &[(&str, ReadSink)] = &[
-    ("files", files::read),
-    ("postgres", postgres::read),
-    ("kafka", kafka::read),
-    ("webhook", webhook::read),
-    ("register", register::read),
-    ("stdout", stdout::read),
+/// The values of `sink.kind`, each with its keys and their reader.
+const KINDS: [Kind<ReadSink>; 6] = [
+    Kind { name: "files", keys: &[files::KEYS], reader: files::read },
+    Kind { name: "postgres", keys: &[postgres::KEYS], reader: postgres::read },
+    Kind { name: "kafka", keys: &[kafka::KEYS], reader: kafka::read },
+    Kind { name: "webhook", keys: &[webhook::KEYS], reader: webhook::read },
+    Kind { name: "register", keys: &[register::KEYS], reader: register::read },
+    Kind { name: "stdout", keys: &[], reader: stdout::read },
 ];
 
 /// The table of sinks. Evaluates to the settings in a [`SinkTarget`], as the trait object that the caller expects. It
@@ -251,7 +258,7 @@ impl Sink {
 
 /// Reads the section. `columns` are the output columns.
 pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
-    let read = section.choice("kind", KINDS, None);
+    let read = section.kind("kind", &KINDS);
     read(section, columns, checkpoint)
 }
 
@@ -289,7 +296,7 @@ impl SinkFormat {
 }
 
 fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
-    let key = section.texts("key", MAX_KEY_COLUMNS).unwrap_or_default();
+    let key = section.texts("key").unwrap_or_default();
     for (index, name) in key.iter().enumerate() {
         if !columns.iter().any(|column| column.name == *name) {
             let message = format!("unknown column `{name}`{}", expr::available_columns(columns));

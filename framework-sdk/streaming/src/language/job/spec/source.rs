@@ -9,15 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup, Kind, ValueType};
 
 pub use self::drift::DriftCheck;
 pub use self::members::MemberRules;
 pub(crate) use self::members::MissingMembers;
+pub(super) use self::notation::NOTATION_KEYS;
 pub use self::notation::Notation;
 use super::directory::{self, Directory, read_directory};
-use super::generator::Generator;
-use super::kafka::{Begin, KafkaTopic, MessageFormat, Taken};
-use super::receiver::{Protocol, Receiver};
+use super::generator::{self, Generator};
+use super::kafka::{self, Begin, KafkaTopic, MESSAGE_PARTS, MessageFormat, Taken};
+use super::receiver::{self, Protocol, Receiver};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type};
@@ -25,11 +27,104 @@ use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 const DEFAULT_MAX_LAG: Duration = Duration::from_secs(3600);
-const DEFAULT_MAX_LATE_BYTES: u64 = 64 << 20;
-const MAX_PARTITIONS: u64 = 1000;
-/// Per partition.
-const MAX_GENERATED_PER_SECOND: u64 = 1_000_000;
-const MAX_GENERATED: u64 = 1_000_000_000_000;
+
+/// The values of `source.kind`, each with its keys.
+const KINDS: [Kind<SourceKind>; 6] = [
+    Kind { name: "files", keys: &[RECORD_KEYS, directory::KEYS, drift::KEYS], reader: SourceKind::Files },
+    Kind {
+        name: "generator",
+        keys: &[generator::KEYS, generator::PARTITION_KEYS],
+        reader: SourceKind::Generator,
+    },
+    Kind { name: "nexmark", keys: &[generator::KEYS, generator::NEXMARK_KEYS], reader: SourceKind::Nexmark },
+    Kind { name: "kafka", keys: &[RECORD_KEYS, kafka::SOURCE_KEYS, drift::KEYS], reader: SourceKind::Kafka },
+    Kind {
+        name: "http",
+        keys: &[RECORD_KEYS, receiver::KEYS, receiver::HTTP_KEYS],
+        reader: SourceKind::Received(Protocol::Http),
+    },
+    Kind { name: "tcp", keys: &[RECORD_KEYS, receiver::KEYS], reader: SourceKind::Received(Protocol::Tcp) },
+];
+const ON_BAD_RECORD: [(&str, OnBadRecord); 3] =
+    [("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)];
+const ON_LATE: [(&str, OnLate); 2] = [("drop", OnLate::Drop), ("dead_letter", OnLate::DeadLetter)];
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "source",
+    keys: &[Key::new("kind", ValueType::Kind(&KINDS)).required().about("{choices}")],
+    includes: &[],
+};
+
+/// The keys of every source that decodes records.
+const RECORD_KEYS: KeyGroup = KeyGroup {
+    reference: "source",
+    keys: &[
+        Key::boolean("finite").about(
+            "Finish when all available input is read; for Kafka, \
+             [that of the start](../streaming/kafka.md#finite-jobs). Not for `http` and `tcp`",
+        ),
+        Key::texts("null_values", 16)
+            .default_note("`[\"\"]` for files, else `[]`")
+            .about("Up to {max} field values that mean null"),
+        Key::choice("on_bad_record", &ON_BAD_RECORD)
+            .default("fail")
+            .about("{choices}; see [bad records](../streaming/jobs.md#bad-records)"),
+        Key::tables("columns", MAX_COLUMNS)
+            .default_note("required")
+            .about("1 to {max} columns to read; others are ignored"),
+        Key::text("columns[].name").required().about("Column name"),
+        Key::text("columns[].type").default_note("`\"text\"`").about("A [column type](types.md)"),
+        Key::boolean("columns[].optional").about(
+            "A file [may lack the column](../streaming/files.md#optional-columns), which is then null",
+        ),
+        Key::table("event_time").members(&[EVENT_TIME_KEYS]),
+    ],
+    includes: &[members::KEYS, NOTATION_KEYS],
+};
+
+const EVENT_TIME_KEYS: KeyGroup = KeyGroup {
+    reference: "source.event_time",
+    keys: &[
+        Key::text("column").required().about("Column that holds the event time"),
+        Key::text("format").default_note("the column's").about(
+            "[Time format](types.md#time-formats). The column is `time`, `time_us`, `date` or `text`, or a \
+             number for `unix_*`",
+        ),
+        Key::new("zone", ValueType::Syntax("zone"))
+            .default_note("the column's")
+            .about("Zone of times without an offset"),
+        Key::text("first_day").default_note("the column's").about("As `columns[].first_day`"),
+        Key::duration("watermark_delay", Duration::ZERO, DAY.saturating_mul(366))
+            .default("0s")
+            .default_note(
+                "`\"0s\"`; [unlimited](../streaming/watermarks.md#finite-input) for finite files and topics",
+            )
+            .about("How far the watermark trails the slowest producer, up to {max}"),
+        Key::duration("max_ahead", Duration::ZERO, DAY.saturating_mul(36_600)).default("1d").about(
+            "With windows, `within` or `expire_after`, a record further ahead of the clock is bad. Up to \
+             {max}",
+        ),
+        Key::duration("idle_timeout", Duration::from_millis(1), DAY.saturating_mul(366)).about(
+            "[Close windows](../streaming/watermarks.md#idle-sources) after this time without a record, \
+             {min} to {max}",
+        ),
+        Key::duration("max_idle", Duration::ZERO, DAY.saturating_mul(366))
+            .default_note("[10 or 30 seconds](../streaming/watermarks.md#what-holds-the-watermark)")
+            .about("How long a file, partition or sender without records holds the watermark, up to {max}"),
+        Key::duration("max_lag", Duration::ZERO, DAY.saturating_mul(36_600))
+            .default("1h")
+            .about("How far one may stay behind the others and still hold it, up to {max}"),
+        Key::boolean("allow_future").about("Let the watermark pass the clock"),
+        Key::choice("on_late", &ON_LATE)
+            .default("drop")
+            .default_note("[keep within a bound](../streaming/watermarks.md#late-records)")
+            .about("{choices}"),
+        Key::bytes("max_late_size", 0, 1 << 30)
+            .default("64MiB")
+            .about("Bound on the late records that a job without `on_late` keeps, up to {max}"),
+    ],
+    includes: &[],
+};
 
 /// The source of a job: where records come from, and their schema.
 #[derive(Clone, Debug)]
@@ -263,15 +358,7 @@ enum SourceKind {
 }
 
 pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
-    let kinds = [
-        ("files", SourceKind::Files),
-        ("generator", SourceKind::Generator),
-        ("nexmark", SourceKind::Nexmark),
-        ("kafka", SourceKind::Kafka),
-        ("http", SourceKind::Received(Protocol::Http)),
-        ("tcp", SourceKind::Received(Protocol::Tcp)),
-    ];
-    let mut input = match section.choice("kind", &kinds, None) {
+    let mut input = match section.kind("kind", &KINDS) {
         SourceKind::Files => Input::Files(read_directory(section)),
         SourceKind::Generator => return read_generator(section, false),
         SourceKind::Nexmark => return read_generator(section, true),
@@ -279,7 +366,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         SourceKind::Received(protocol) => Input::Received(Box::new(Receiver::read(section, protocol))),
     };
 
-    let finite = section.boolean("finite", false);
+    let finite = section.boolean("finite");
     if let Input::Kafka(topic) = &input
         && finite
         && topic.from == Begin::Latest
@@ -292,12 +379,8 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
 
     // CSV can only express null as an empty field.
     let default_nulls = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
-    let null_values = section.texts("null_values", 16).unwrap_or(default_nulls);
-    let on_bad_record = section.choice(
-        "on_bad_record",
-        &[("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)],
-        Some(OnBadRecord::Fail),
-    );
+    let null_values = section.texts("null_values").unwrap_or(default_nulls);
+    let on_bad_record = section.choice("on_bad_record", &ON_BAD_RECORD);
 
     let mut notation = Notation::read(section);
     let mut optional_columns = BTreeSet::new();
@@ -339,7 +422,7 @@ fn read_columns(
 ) -> Vec<Column> {
     let present = section.has("columns");
     let mut names = BTreeSet::new();
-    let columns = section.sections("columns", MAX_COLUMNS, |s| {
+    let columns = section.sections("columns", |s| {
         notation.peek_precision(s);
         let name = s.text("name");
         let mut kind = read_column_type(s, "type");
@@ -347,21 +430,12 @@ fn read_columns(
             s.report("name", format!("column `{name}` is declared twice"));
         }
 
-        if s.boolean("optional", false) {
+        if s.boolean("optional") {
             optional.insert(name.clone());
         }
 
         if let Input::Kafka(topic) = input {
-            let parts = [
-                ("value", (Taken::Value, None)),
-                ("key", (Taken::Key, None)),
-                ("partition", (Taken::Partition, Some(Type::Int))),
-                ("offset", (Taken::Offset, Some(Type::Int))),
-                ("timestamp", (Taken::Timestamp, Some(Type::Time))),
-                ("deleted", (Taken::Deleted, Some(Type::Bool))),
-                ("envelope", (Taken::Envelope, None)),
-            ];
-            let (part, fixed) = s.choice("from", &parts, Some(parts[0].1));
+            let (part, fixed) = s.choice("from", &MESSAGE_PARTS);
             if let (Some(fixed), Some(found)) = (fixed, kind.filter(|kind| Some(*kind) != fixed)) {
                 s.report("type", format!("must be {fixed} for this value of `from`, not {found}"));
             }
@@ -392,12 +466,12 @@ fn read_columns(
 // The schema of generated records is fixed, so the job file cannot configure it.
 fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
     let generator = Generator {
-        records_per_second: section.integer("records_per_second", 1000, 1, MAX_GENERATED_PER_SECOND),
+        records_per_second: section.integer("records_per_second"),
         // NEXMark events refer to each other, so they form a single sequence.
-        partitions: if nexmark { 1 } else { section.integer("partitions", 1, 1, MAX_PARTITIONS) },
-        records: section.has("records").then(|| section.integer("records", 1, 1, MAX_GENERATED)),
-        paced: section.boolean("paced", true),
-        nexmark_seed: nexmark.then(|| section.integer("seed", 0, 0, i64::MAX.unsigned_abs())),
+        partitions: if nexmark { 1 } else { section.integer("partitions") },
+        records: section.has("records").then(|| section.integer("records")),
+        paced: section.boolean("paced"),
+        nexmark_seed: nexmark.then(|| section.integer("seed")),
     };
     Source {
         input: Input::Generator(generator),
@@ -432,7 +506,7 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
     let column = section.text("column");
     let format = notation.read_time_keys(section, &column);
     let has_watermark_delay = section.has("watermark_delay");
-    let watermark_delay = section.duration("watermark_delay", Duration::ZERO, DAY * 366).unwrap_or_default();
+    let watermark_delay = section.duration("watermark_delay");
 
     match columns.iter().find(|c| c.name == column) {
         None if column.is_empty() => {}
@@ -459,14 +533,10 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
         }
     }
 
-    let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
-    let idle_timeout = section.duration("idle_timeout", Duration::from_millis(1), DAY * 366);
+    let max_ahead = section.duration("max_ahead");
+    let idle_timeout = section.optional_duration("idle_timeout");
     let has_on_late = section.has("on_late");
-    let on_late = section.choice(
-        "on_late",
-        &[("drop", OnLate::Drop), ("dead_letter", OnLate::DeadLetter)],
-        Some(OnLate::Drop),
-    );
+    let on_late = section.choice("on_late", &ON_LATE);
     EventTime {
         column,
         format,
@@ -476,9 +546,9 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut
         idle_timeout,
         on_late,
         has_on_late,
-        max_late_bytes: section.bytes("max_late_size", DEFAULT_MAX_LATE_BYTES, 0, 1 << 30),
-        max_idle: section.duration("max_idle", Duration::ZERO, DAY * 366),
-        max_lag: section.duration("max_lag", Duration::ZERO, DAY * 36_600).unwrap_or(DEFAULT_MAX_LAG),
-        allow_future: section.boolean("allow_future", false),
+        max_late_bytes: section.bytes("max_late_size"),
+        max_idle: section.optional_duration("max_idle"),
+        max_lag: section.duration("max_lag"),
+        allow_future: section.boolean("allow_future"),
     }
 }

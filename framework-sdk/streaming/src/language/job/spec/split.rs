@@ -2,9 +2,21 @@
 
 pub(in crate::language::job) mod unnest;
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::value::{Column, Type};
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "operators",
+    keys: &[
+        Key::text("split.column").required().about("`text` column to split"),
+        Key::text("split.into").default_note("the input name").about("Column that replaces it"),
+        Key::text("split.separator").default_note("whitespace").about("Text between the parts"),
+    ],
+    includes: &[],
+};
 
 /// Splits a text column and emits one record per non-empty part.
 #[derive(Clone, Debug)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
 use crate::language::job::parse::read_zone;
 use crate::language::job::parse::section::Section;
@@ -16,6 +17,34 @@ const MAX_WINDOW_MONTHS: u32 = 120;
 const MAX_WINDOWS_PER_RECORD: u128 = 10_000;
 /// The same for a job that cannot have panes. Each window of a record is then an entry in the keyed state.
 pub(super) const MAX_GROUPS_PER_RECORD: u64 = 1000;
+
+const TUMBLING: (&str, ()) = ("tumbling", ());
+const HOPPING: (&str, ()) = ("hopping", ());
+const SESSION: (&str, ()) = ("session", ());
+const LENGTH: ValueType =
+    ValueType::AnyOf(&[ValueType::Duration(MIN_WINDOW, MAX_WINDOW), ValueType::Syntax("months")]);
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "window",
+    keys: &[
+        Key::new("size", LENGTH).about("Length of a tumbling or hopping window; at most 120 months"),
+        Key::new("every", LENGTH).about(
+            "Hop interval, of the same type as `size`: from a ten-thousandth of `size` to `size`; from a \
+             thousandth with `order`, or with an `interval` or `json` key",
+        ),
+        Key::new("offset", ValueType::Syntax("duration")).default_note("`\"0s\"`").about(
+            "Shift of the boundaries, such as `\"-8h\"`; at most `every` or else `size`, and 28 days for \
+             months",
+        ),
+        Key::new("zone", ValueType::Syntax("zone"))
+            .about("Time zone of windows of whole days, weeks or months"),
+        Key::duration("session_gap", MIN_WINDOW, MAX_WINDOW).about("Inactivity that ends a session"),
+        Key::choice("kind", &[TUMBLING, HOPPING, SESSION])
+            .default_note("inferred")
+            .about("{choices}; must agree with the other keys"),
+    ],
+    includes: &[],
+};
 
 /// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -77,7 +106,7 @@ pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone
         section.report("size", "missing: set `size`, or `session_gap` for session windows");
     }
     let is_hopping = section.has("every");
-    section.choice("kind", &[(if is_hopping { "hopping" } else { "tumbling" }, ())], Some(()));
+    section.optional_choice("kind", &[if is_hopping { HOPPING } else { TUMBLING }]);
     let mut zone = read_zone(section);
     let default_zone = declared_zone.filter(|zone| !zone.is_utc()).cloned();
     let has_offset = section.has("offset");
@@ -85,8 +114,8 @@ pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone
         return (read_months(section, size), zone.or(default_zone));
     }
 
-    let size = section.duration("size", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
-    let every = section.duration("every", MIN_WINDOW, size).unwrap_or(size);
+    let size = section.optional_duration("size").unwrap_or(DAY);
+    let every = section.optional_duration_up_to("every", size).unwrap_or(size);
     let offset_ms = section.signed_duration_ms("offset", every).unwrap_or_default();
     let windows = size.as_millis().div_ceil(every.as_millis());
     if windows > MAX_WINDOWS_PER_RECORD {
@@ -131,14 +160,14 @@ pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone
 }
 
 fn read_session(section: &mut Section<'_>) -> Window {
-    section.choice("kind", &[("session", ())], Some(()));
+    section.optional_choice("kind", &[SESSION]);
     for key in ["size", "every", "offset", "zone"] {
         if section.optional_text(key).is_some() {
             section.report(key, "cannot be combined with `session_gap`");
         }
     }
 
-    let gap = section.duration("session_gap", MIN_WINDOW, MAX_WINDOW).unwrap_or(DAY);
+    let gap = section.optional_duration("session_gap").unwrap_or(DAY);
     Window::Session { session_gap_ms: millis(gap) }
 }
 

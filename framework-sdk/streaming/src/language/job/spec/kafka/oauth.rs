@@ -4,12 +4,36 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use reqwest::Url;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_path;
 use crate::language::job::spec::secrets::read_secret_path;
 
 const MAX_EXTENSIONS: usize = 16;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Kafka connection",
+    keys: &[
+        Key::text("oauth.token_url")
+            .about("Token endpoint for [OAuth](../streaming/kafka.md#oauth), instead of `user`"),
+        Key::text("oauth.client_id").default_note("required with `token_url`").about("The client's ID"),
+        Key::path("oauth.client_secret_file")
+            .default_note("required with `token_url`")
+            .about("File with the client secret"),
+        Key::text("oauth.client_secret_secret").about("Name of a secret, instead of `client_secret_file`"),
+        Key::text("oauth.scope").about("Parameter of the token request"),
+        Key::text("oauth.audience").about("Parameter of the token request"),
+        Key::path("oauth.ca_file")
+            .default_note("the host's and the public web CAs")
+            .about("PEM file of the endpoint's CAs"),
+        Key::path("oauth.token_file").about("File with a token, instead of an endpoint"),
+        Key::text("oauth.token_secret").about("Name of a secret, instead of `token_file`"),
+        Key::table("oauth.extensions").default_note("`{}`").about("Up to 16 SASL extensions"),
+        Key::text("oauth.extensions.*"),
+    ],
+    includes: &[],
+};
 
 /// The settings of SASL OAUTHBEARER.
 #[derive(Clone, Debug)]

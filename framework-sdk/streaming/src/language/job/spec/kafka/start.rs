@@ -2,11 +2,32 @@
 
 use std::collections::BTreeMap;
 
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 use toml::Value;
 
 use super::{Begin, read_group};
 use crate::language::job::parse::section::Section;
 use crate::language::time::{format_rfc3339_ms, parse_rfc3339_ms};
+
+const START: ValueType = ValueType::AnyOf(&[ValueType::Choice(&ENDS), ValueType::Text, ValueType::Table]);
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Kafka source",
+    keys: &[
+        Key::new("from", START).default("earliest").about(
+            "[Where a new job starts](../streaming/kafka.md#where-a-job-starts): `\"earliest\"`, \
+             `\"latest\"` (not with `finite`), a time, or a table with one of the next three keys",
+        ),
+        Key::text("from.time").about("RFC 3339 time with its offset"),
+        Key::table("from.offsets").about("First offset by partition, such as `{ 0 = 120, 1 = 98 }`"),
+        Key::integer("from.offsets.*", 0, i64::MAX.unsigned_abs()),
+        Key::text("from.group").about("Consumer group whose committed offsets are the start"),
+        Key::choice("from.otherwise", &ENDS)
+            .default_note("an error")
+            .about("{choices}, for partitions that `offsets` or `group` lacks"),
+    ],
+    includes: &[],
+};
 
 /// A start inside a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +73,7 @@ pub(super) fn read_from(section: &mut Section<'_>) -> (Begin, Option<KafkaStart>
         Some(Value::String(text)) if text.starts_with(|first: char| first.is_ascii_digit()) => {
             read_time_start(section)
         }
-        Some(Value::String(_)) | None => return (section.choice("from", &ENDS, Some(Begin::Earliest)), None),
+        Some(Value::String(_)) | None => return (section.choice("from", &ENDS), None),
         Some(_) => {
             section.reject("from", FORMS);
             None
@@ -75,7 +96,7 @@ fn read_start(section: &mut Section<'_>) -> Option<KafkaStart> {
     let offsets = section.has("offsets").then(|| section.section("offsets", read_offsets));
     let group = read_group(section, "group").map(StartPoint::Group);
 
-    let otherwise = section.has("otherwise").then(|| section.choice("otherwise", &ENDS, None));
+    let otherwise = section.has("otherwise").then(|| section.choice("otherwise", &ENDS));
     if otherwise.is_some() && time.is_some() {
         section.report("otherwise", "applies only to `offsets` and `group`");
     }
@@ -105,7 +126,7 @@ fn read_offsets(section: &mut Section<'_>) -> BTreeMap<i32, u64> {
         // Only one spelling counts, so that no partition has two offsets.
         match key.parse::<i32>() {
             Ok(partition) if partition >= 0 && partition.to_string() == key => {
-                offsets.insert(partition, section.integer(&key, 0, 0, i64::MAX.unsigned_abs()));
+                offsets.insert(partition, section.integer(&key));
             }
             _ => section.reject(&key, "expected the number of a partition, as in { 0 = 120, 1 = 98 }"),
         }

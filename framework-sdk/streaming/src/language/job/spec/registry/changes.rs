@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::expr::Operator as Comparison;
 use crate::language::job::parse::section::Section;
@@ -11,6 +13,40 @@ use crate::language::value::Type;
 /// Stands for a value that an update has left unchanged, on its way to a mirror in PostgreSQL. It is valid as text and
 /// as JSON. Staged output holds it, so it is a stored format.
 pub(crate) const UNCHANGED_VALUE: &str = r#""tepui_unchanged_value""#;
+
+const ENVELOPES: [(&str, bool); 2] = [("none", false), ("debezium", true)];
+const ON_TRUNCATE: [(&str, OnTruncate); 4] = [
+    ("fail", OnTruncate::Fail),
+    ("skip", OnTruncate::Skip),
+    ("apply", OnTruncate::Apply),
+    ("delete_all", OnTruncate::DeleteAll),
+];
+const ON_UNKNOWN_ORDER: [(&str, bool); 2] = [("fail", false), ("timestamp", true)];
+const ON_DROPPED_COLUMN: [(&str, bool); 2] = [("fail", false), ("null", true)];
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Schemas",
+    keys: &[
+        Key::choice("envelope", &ENVELOPES)
+            .default("none")
+            .about("`\"debezium\"` reads change events; it needs a column with `from = \"deleted\"`"),
+        Key::choice("on_truncate", &ON_TRUNCATE)
+            .default_note("`\"apply\"` in a mirror, else `\"fail\"`")
+            .about("With `envelope`: {choices}; see [truncates](../streaming/mirrors.md#truncates)"),
+        Key::choice("on_unknown_order", &ON_UNKNOWN_ORDER).default("fail").about(
+            "With `envelope`: {choices}, for changes that the source's log does not \
+             [order](../streaming/mirrors.md#order)",
+        ),
+        Key::choice("on_dropped_column", &ON_DROPPED_COLUMN)
+            .default("fail")
+            .about("With `envelope`: {choices}, for a column that the changes no longer have"),
+        Key::text("unavailable_value").default("__debezium_unavailable_value").about(
+            "With `envelope`: the placeholder for a [large value](../streaming/mirrors.md#large-values) \
+             that a change lacks; `\"\"` for none",
+        ),
+    ],
+    includes: &[],
+};
 
 /// Returns [`UNCHANGED_VALUE`] as PostgreSQL writes it. `bytea` and `tsvector` have their own ways.
 pub(crate) fn list_unchanged_forms() -> [String; 3] {
@@ -55,37 +91,19 @@ pub(crate) struct MirrorKey {
 
 impl Debezium {
     pub(super) fn read(section: &mut Section<'_>, format: MessageFormat) -> Option<Self> {
-        if !section.choice("envelope", &[("none", false), ("debezium", true)], Some(false)) {
+        if !section.choice("envelope", &ENVELOPES) {
             return None;
         }
 
         if matches!(format, MessageFormat::Csv | MessageFormat::Protobuf) {
             section.report("envelope", "needs `format` to be `json`, `avro` or `json_schema`");
         }
-        let unavailable_value = section.optional_text("unavailable_value");
-        let truncates = [
-            ("fail", OnTruncate::Fail),
-            ("skip", OnTruncate::Skip),
-            ("apply", OnTruncate::Apply),
-            ("delete_all", OnTruncate::DeleteAll),
-        ];
+        let unavailable_value = section.text_or_default("unavailable_value");
         Some(Self {
-            on_truncate: section.choice(
-                "on_truncate",
-                &truncates.map(|(name, action)| (name, Some(action))),
-                Some(None),
-            ),
-            trusts_timestamps: section.choice(
-                "on_unknown_order",
-                &[("fail", false), ("timestamp", true)],
-                Some(false),
-            ),
-            allows_dropped_columns: section.choice(
-                "on_dropped_column",
-                &[("fail", false), ("null", true)],
-                Some(false),
-            ),
-            unavailable_value: unavailable_value.unwrap_or_else(|| "__debezium_unavailable_value".to_owned()),
+            on_truncate: section.optional_choice("on_truncate", &ON_TRUNCATE),
+            trusts_timestamps: section.choice("on_unknown_order", &ON_UNKNOWN_ORDER),
+            allows_dropped_columns: section.choice("on_dropped_column", &ON_DROPPED_COLUMN),
+            unavailable_value,
         })
     }
 }

@@ -1,5 +1,7 @@
 //! The keys that tie a column to its field across the versions and types of a topic's schemas.
 
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
+
 use super::MessageDecoding;
 use crate::language::job::parse::section::Section;
 use crate::language::job::{MessageFormat, Taken};
@@ -9,6 +11,26 @@ use crate::language::value::Column;
 pub(crate) const WHOLE_MESSAGE: &str = ".";
 pub(super) const MAX_TYPES: usize = 256;
 const MAX_FIELD_NUMBER: u64 = (1 << 29) - 1;
+
+const FIELD_NUMBER: ValueType = ValueType::AnyOf(&[ValueType::Integer(1, MAX_FIELD_NUMBER), ValueType::Text]);
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Schemas",
+    keys: &[
+        Key::new("columns[].number", FIELD_NUMBER)
+            .about("Number of the Protobuf field, which precedes its name; `\"2.1\"` for a column `a.b`"),
+        Key::texts("columns[].only_in", MAX_TYPES)
+            .default_note("all")
+            .about("The `message_types` that have the field; it is null in the others"),
+        Key::text("columns[].type_of").about(
+            "Read the name of a type: of the message with `\".\"` (a JSON schema's title), or of an Avro \
+             field",
+        ),
+        Key::integer("columns[].required_since", 0, u32::MAX as u64)
+            .about("`default` and `optional` apply only to schemas with a lower ID"),
+    ],
+    includes: &[],
+};
 
 /// Which field a column reads, apart from its name.
 #[derive(Clone, Debug, Default)]
@@ -33,10 +55,8 @@ impl FieldIdentity {
     ) -> Self {
         let identity = Self {
             numbers: read_numbers(section),
-            only_in: section.texts("only_in", MAX_TYPES).unwrap_or_default(),
-            required_since: section
-                .has("required_since")
-                .then(|| section.integer("required_since", 0, 0, u32::MAX.into())),
+            only_in: section.texts("only_in").unwrap_or_default(),
+            required_since: section.has("required_since").then(|| section.integer("required_since")),
             type_of: section.optional_text("type_of"),
         };
 
@@ -68,7 +88,7 @@ impl FieldIdentity {
 
 fn read_numbers(section: &mut Section<'_>) -> Vec<u32> {
     let text = match section.peek("number") {
-        Some(toml::Value::Integer(_)) => Some(section.integer("number", 1, 1, MAX_FIELD_NUMBER).to_string()),
+        Some(toml::Value::Integer(_)) => Some(section.integer("number").to_string()),
         _ => section.optional_text("number"),
     };
     let Some(text) = text else { return Vec::new() };

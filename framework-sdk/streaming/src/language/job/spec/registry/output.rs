@@ -1,8 +1,9 @@
 //! Avro output of the Kafka sink: its keys, and the schemas that follow from the output columns.
 
 use serde_json::json;
+use tepui_job_file::keys::{Key, KeyGroup};
 
-use super::SchemaRegistry;
+use super::{SERVER_KEYS, SchemaRegistry};
 use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
 use crate::language::value::{Column, Type, scaled_decimal};
@@ -10,6 +11,32 @@ use crate::language::value::{Column, Type, scaled_decimal};
 /// The most that Spark, Flink and Parquet read.
 const DECIMAL_PRECISION: u32 = 38;
 const PRIMITIVE_NAMES: [&str; 8] = ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
+
+const FORMATS: [(&str, bool); 2] = [("json", false), ("avro", true)];
+const KEY_FORMATS: [(&str, bool); 2] = [("text", false), ("avro", true)];
+
+pub(crate) const AVRO_OUTPUT_KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[
+        Key::choice("format", &FORMATS).default("json").about(
+            "`\"json\"`, or [`\"avro\"`](../streaming/schemas.md#avro-output) with a [`registry`](#schemas)",
+        ),
+        Key::choice("key_format", &KEY_FORMATS)
+            .default("text")
+            .about("With Avro: `\"avro\"` writes `key` as a record"),
+        Key::text("subject")
+            .default_note("`\"<topic>-value\"`")
+            .about("With Avro: subject of the value's schema"),
+        Key::text("key_subject")
+            .default_note("`\"<topic>-key\"`")
+            .about("With Avro: subject of the key's schema"),
+        Key::text("record_name")
+            .default("tepui.Row")
+            .about("With Avro: full name of the value's record. That of the key ends in `Key`"),
+        Key::boolean("auto_register").default("true").about("With Avro: `false` only looks the schemas up"),
+    ],
+    includes: &[SERVER_KEYS],
+};
 
 /// Settings of a Kafka sink that writes Avro.
 #[derive(Clone, Debug)]
@@ -32,7 +59,7 @@ impl AvroOutput {
         columns: &[Column],
         key: &[String],
     ) -> Option<Self> {
-        if !section.choice("format", &[("json", false), ("avro", true)], Some(false)) {
+        if !section.choice("format", &FORMATS) {
             return None;
         }
 
@@ -46,13 +73,13 @@ impl AvroOutput {
             );
         }
 
-        let record_name = section.optional_text("record_name").unwrap_or_else(|| "tepui.Row".to_owned());
+        let record_name = section.text_or_default("record_name");
         let is_primitive = record_name.rsplit('.').next().is_some_and(|name| PRIMITIVE_NAMES.contains(&name));
         if is_primitive || !record_name.split('.').all(is_valid_name) {
             section.report("record_name", "expected an Avro name such as `com.example.Order`");
         }
 
-        let has_avro_key = section.choice("key_format", &[("text", false), ("avro", true)], Some(false));
+        let has_avro_key = section.choice("key_format", &KEY_FORMATS);
         if has_avro_key && key.is_empty() {
             section.report("key_format", "needs `key`");
         }
@@ -69,7 +96,7 @@ impl AvroOutput {
             registry: section.section("registry", SchemaRegistry::read),
             subject,
             key_subject,
-            registers: section.boolean("auto_register", true),
+            registers: section.boolean("auto_register"),
             record_name,
         })
     }

@@ -1,8 +1,20 @@
 //! Semantic types: what a number, a string or bytes stand for. Avro and Kafka Connect call them logical types.
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use crate::language::job::parse::section::Section;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Schemas",
+    keys: &[
+        Key::integer("columns[].scale", 0, 1000)
+            .about("The field is an unscaled decimal in bytes or Base64, with this many places"),
+        Key::choice("columns[].semantic_type", &NAMES)
+            .about("Debezium's type of a field that has none: {choices}"),
+    ],
+    includes: &[],
+};
 
 /// The meaning of an encoded value. A number of digits is the precision of a second: 3 for milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -83,7 +95,7 @@ impl SemanticType {
 
     /// Reads a column's `semantic_type` or `scale`.
     pub(super) fn read(section: &mut Section<'_>) -> Option<Self> {
-        let named = section.has("semantic_type").then(|| section.choice("semantic_type", &NAMES, None));
+        let named = section.has("semantic_type").then(|| section.choice("semantic_type", &NAMES));
         if !section.has("scale") {
             return named;
         }
@@ -91,6 +103,6 @@ impl SemanticType {
         if named.is_some() {
             section.report("scale", "cannot be combined with `semantic_type`");
         }
-        i32::try_from(section.integer("scale", 0, 0, 1000)).ok().map(Self::Decimal)
+        i32::try_from(section.integer("scale")).ok().map(Self::Decimal)
     }
 }

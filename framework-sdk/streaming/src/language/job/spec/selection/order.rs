@@ -1,6 +1,7 @@
 //! The `[order]` section, which sorts and limits the output of a finite job: its types and validation.
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_std_ext::text::format_count;
 
 use crate::language::job::MAX_COLUMNS;
@@ -9,9 +10,26 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::spec::aggregate::read_ordered_column;
 use crate::language::value::Column;
 
-const MAX_SORT_KEYS: usize = 32;
 /// The largest integer of TOML.
 const MAX_ROWS: u64 = i64::MAX.unsigned_abs();
+
+const NULLS: [(&str, bool); 2] = [("first", true), ("last", false)];
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "order",
+    keys: &[
+        Key::tables("by", 32).about("Up to {max} sort keys"),
+        Key::text("by[].column").default_note("required").about("Output column"),
+        Key::boolean("by[].descending").about("Largest first"),
+        Key::choice("by[].nulls", &NULLS)
+            .default_note("`\"first\"` if descending, else `\"last\"`")
+            .about("Where nulls go"),
+        Key::integer("limit", 0, MAX_ROWS).default_note("all rows").about("Rows to write"),
+        Key::integer("offset", 0, MAX_ROWS).default("0").about("Rows to skip before those"),
+        Key::texts("drop", MAX_COLUMNS).about("Columns that only serve to sort, and are not written"),
+    ],
+    includes: &[],
+};
 
 /// The order of the output, and the part of it that is written. Rows that tie stay in the order in which they came.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -48,14 +66,14 @@ impl Order {
     }
 
     fn read_keys(section: &mut Section<'_>, columns: &[Column]) -> Self {
-        let by = section.sections("by", MAX_SORT_KEYS, |s| read_sort_key(s, columns));
-        let limit = section.has("limit").then(|| section.integer("limit", 0, 0, MAX_ROWS));
+        let by = section.sections("by", |s| read_sort_key(s, columns));
+        let limit = section.has("limit").then(|| section.integer("limit"));
         if by.is_empty() && limit.is_none() && !section.has("offset") {
             section.report("by", "missing: list the columns to sort by, or set `limit`");
         }
-        let offset = section.integer("offset", 0, 0, MAX_ROWS);
+        let offset = section.integer("offset");
 
-        let drop = section.texts("drop", MAX_COLUMNS).unwrap_or_default();
+        let drop = section.texts("drop").unwrap_or_default();
         for name in drop.iter().filter(|name| columns.iter().all(|column| column.name != **name)) {
             section.report("drop", format!("unknown column `{name}`{}", available_columns(columns)));
         }
@@ -97,9 +115,9 @@ fn read_sort_key(section: &mut Section<'_>, columns: &[Column]) -> SortKey {
     }
     let column =
         read_ordered_column(section, "column", columns).map(|column| column.name).unwrap_or_default();
-    let descending = section.boolean("descending", false);
+    let descending = section.boolean("descending");
 
     // As in PostgreSQL, null is by default greater than every value.
-    let nulls_first = section.choice("nulls", &[("first", true), ("last", false)], Some(descending));
+    let nulls_first = section.optional_choice("nulls", &NULLS).unwrap_or(descending);
     SortKey { column, descending, nulls_first }
 }

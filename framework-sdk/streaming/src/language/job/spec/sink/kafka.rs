@@ -2,11 +2,29 @@
 
 use std::path::Path;
 
-use super::{Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
+use tepui_job_file::keys::{Key, KeyGroup};
+
+use super::{MAX_KEY_COLUMNS, Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
 use crate::language::job::parse::section::Section;
-use crate::language::job::spec::kafka::{KafkaCluster, KafkaCompression, read_topic};
+use crate::language::job::spec::kafka::{
+    COMPRESSIONS, CONNECTION_KEYS, KafkaCluster, KafkaCompression, read_topic,
+};
+use crate::language::job::spec::registry::AVRO_OUTPUT_KEYS;
 use crate::language::job::{AvroOutput, Guarantee};
 use crate::language::value::Column;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[
+        Key::texts("key", MAX_KEY_COLUMNS).about("Message key: one column as is, several as a JSON array"),
+        Key::bytes("max_message_bytes", 1 << 10, 1 << 30)
+            .about("A limit in addition to the topic's, {min} to {max}"),
+        Key::choice("compression", &COMPRESSIONS)
+            .default("none")
+            .about("`\"gzip\"`, `\"snappy\"`, `\"lz4\"` or `\"zstd\"`"),
+    ],
+    includes: &[CONNECTION_KEYS, AVRO_OUTPUT_KEYS],
+};
 
 /// A Kafka topic that receives rows as JSON or Avro, one transaction per batch.
 #[derive(Clone, Debug)]
@@ -71,9 +89,7 @@ fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
         cluster,
         topic,
         key,
-        max_message_bytes: section
-            .has("max_message_bytes")
-            .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
+        max_message_bytes: section.has("max_message_bytes").then(|| section.bytes("max_message_bytes")),
         compression: KafkaCompression::read(section),
     }
 }

@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
+use tepui_job_file::keys::{Key, KeyGroup};
 use tokio_postgres::config::Host;
 
 use super::ssl_mode::{SslMode, read_tls, split_tls_parameters};
-use super::{Sink, SinkCapability, SinkFormat, SinkProperties, SinkSpec, SinkTarget, read_key};
+use super::{
+    MAX_KEY_COLUMNS, Sink, SinkCapability, SinkFormat, SinkProperties, SinkSpec, SinkTarget, read_key,
+};
 use crate::language::job::parse::section::Section;
 use crate::language::job::spec::secrets::{read_password_path, sink_password_key};
 use crate::language::job::{Guarantee, expr};
@@ -14,6 +17,32 @@ use crate::language::value::{Column, Type};
 
 /// PostgreSQL truncates longer identifiers, so that two names could mean the same table or column.
 const MAX_IDENTIFIER_BYTES: usize = 63;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[
+        Key::text("url")
+            .required()
+            .about("`postgres://user@host/db` or `host=… user=… dbname=…`; all three parts are required"),
+        Key::text("table")
+            .required()
+            .about("`table` or `schema.table`, case-sensitive. These and column names have at most 63 bytes"),
+        Key::texts("key", MAX_KEY_COLUMNS).about("Upsert key; if empty, rows are appended"),
+        Key::text("delete_when")
+            .about("A `bool` column; where it is true, the row with that `key` is deleted"),
+        Key::boolean("create").about("Create the table, and the columns that a change of the job adds"),
+        Key::path("password_file").about("File with the password; not with a password in `url`"),
+        Key::text("password_secret")
+            .about("Name of a [secret](../operations/secrets.md#streaming-jobs), instead of `password_file`"),
+        Key::boolean("tls")
+            .default_note("by [`sslmode`](../streaming/connectors.md#postgresql-and-tls) in `url`")
+            .about("`true` requires TLS and verifies the server; `false` disables TLS"),
+        Key::path("ca_file")
+            .default_note("the host's and the public web CAs")
+            .about("PEM file of CAs, or the server's self-signed certificate; implies `tls = true`"),
+    ],
+    includes: &[],
+};
 
 /// A PostgreSQL table and its connection settings.
 #[derive(Clone, Debug)]
@@ -145,7 +174,7 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
         table,
         key,
         delete_when,
-        create: section.boolean("create", false),
+        create: section.boolean("create"),
     }
 }
 

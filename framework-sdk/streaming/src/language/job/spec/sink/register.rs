@@ -2,13 +2,23 @@
 
 use std::path::Path;
 
-use super::{Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
+use tepui_job_file::keys::{Key, KeyGroup};
+
+use super::{MAX_KEY_COLUMNS, Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
 use crate::language::job::Guarantee;
 use crate::language::job::parse::section::Section;
 use crate::language::value::Column;
 
 /// The key columns, which are the only setting.
 pub(crate) type RegisterOutput = Vec<String>;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[Key::texts("key", MAX_KEY_COLUMNS)
+        .default_note("required")
+        .about("Row key: one column as is, several as a JSON array")],
+    includes: &[],
+};
 
 impl SinkSpec for RegisterOutput {
     fn properties(&self) -> SinkProperties {

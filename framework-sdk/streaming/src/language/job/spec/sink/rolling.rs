@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_std_ext::duration::DurationStyle;
 
 use crate::language::job::expr;
@@ -11,7 +12,26 @@ use crate::language::value::Column;
 /// Leaves most of a directory's name to the value.
 const MAX_NAME_BYTES: usize = 64;
 const DEFAULT_AGE: Duration = Duration::from_secs(600);
-const MAX_AGE: Duration = Duration::from_hours(7 * 24);
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[
+        Key::texts("partition_by", Rolling::MAX_PARTITION_COLUMNS).default_note("–").about(
+            "Up to {max} output columns that become `name=value` directories. This key or the next two \
+             select [rolled files](../streaming/file-output.md#rolled-files)",
+        ),
+        Key::bytes("roll_size", 1 << 10, 1 << 30)
+            .default("64MiB")
+            .about("Close a file at this size after compression, {min} to {max}"),
+        Key::duration("roll_age", Duration::from_millis(1), Duration::from_hours(7 * 24))
+            .default("10m")
+            .about("Close a file when its oldest row has waited this long, {min} to {max}"),
+        Key::integer("max_open_partitions", 1, 10_000)
+            .default("1000")
+            .about("Partitions with waiting rows, {min} to {max}; beyond it, files are closed early"),
+    ],
+    includes: &[],
+};
 
 /// How a file sink divides its rows into files, if not by batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +87,7 @@ pub(super) fn read_rolling(section: &mut Section<'_>, columns: &[Column]) -> Opt
         return None;
     }
 
-    let partition_by = section.texts("partition_by", Rolling::MAX_PARTITION_COLUMNS).unwrap_or_default();
+    let partition_by = section.texts("partition_by").unwrap_or_default();
     for (index, name) in partition_by.iter().enumerate() {
         if let Some(problem) = check_column(name, &partition_by[..index], columns) {
             section.report(&format!("partition_by[{index}]"), problem);
@@ -77,12 +97,11 @@ pub(super) fn read_rolling(section: &mut Section<'_>, columns: &[Column]) -> Opt
         section.report("partition_by", "names every column, but the files need at least one");
     }
 
-    let default = Rolling::default();
     Some(Rolling {
         partition_by,
-        size_bytes: section.bytes("roll_size", default.size_bytes, 1 << 10, 1 << 30),
-        age: section.duration("roll_age", Duration::from_millis(1), MAX_AGE).unwrap_or(default.age),
-        max_open_partitions: section.integer("max_open_partitions", default.max_open_partitions, 1, 10_000),
+        size_bytes: section.bytes("roll_size"),
+        age: section.duration("roll_age"),
+        max_open_partitions: section.integer("max_open_partitions"),
     })
 }
 
@@ -104,4 +123,16 @@ fn check_column(name: &str, earlier: &[String], columns: &[Column]) -> Option<St
              digits, `_`, `-` and `.`, starting with a letter or digit"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rolling_has_the_defaults_of_the_declared_keys() {
+        let mut problems = Vec::new();
+        let mut section = Section::root("partition_by = []".parse().unwrap(), &[KEYS], &mut problems);
+        assert_eq!(read_rolling(&mut section, &[]), Some(Rolling::default()));
+    }
 }

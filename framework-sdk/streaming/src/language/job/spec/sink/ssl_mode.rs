@@ -105,7 +105,7 @@ pub(super) fn read_tls(section: &mut Section<'_>, url: TlsParameters) -> (SslMod
     };
 
     let mut ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
-    let tls = section.has("tls").then(|| section.boolean("tls", true));
+    let tls = section.has("tls").then(|| section.optional_boolean("tls").unwrap_or(true));
     let root = url.root_certificate.as_deref();
     if mode != SslMode::VerifyCa && (ca_file.is_some() || tls == Some(true) || root == Some("system")) {
         mode = SslMode::VerifyFull;

@@ -2,11 +2,25 @@
 
 use std::path::{Path, PathBuf};
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use super::{Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget};
 use crate::language::job::Guarantee;
 use crate::language::job::parse::section::Section;
 use crate::language::job::spec::secrets::read_password_path;
 use crate::language::value::Column;
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "sink",
+    keys: &[
+        Key::text("url").required().about("`http` or `https` URL"),
+        Key::path("password_file")
+            .about("File with the password of the user in `url`, for Basic authentication"),
+        Key::text("password_secret")
+            .about("Name of a [secret](../operations/secrets.md#streaming-jobs), instead of `password_file`"),
+    ],
+    includes: &[],
+};
 
 /// A URL that receives each part of a batch as JSON lines.
 #[derive(Clone, Debug)]

@@ -4,10 +4,27 @@
 
 use std::collections::BTreeSet;
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use super::{Input, MemberRules, Source};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::MAX_COLUMNS;
 use crate::language::job::{KafkaTopic, MessageFormat, Taken};
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "Drift",
+    keys: &[
+        Key::boolean("detect_drift")
+            .about("Report undeclared columns, and values that their type would change"),
+        Key::texts("ignored_columns", MAX_COLUMNS)
+            .about("Up to {max} undeclared columns that are not reported"),
+        Key::texts("watch_zeros", MAX_COLUMNS).about(
+            "Up to {max} `decimal` columns of CSV, TSV or lines, in which a value such as `1.10` is \
+             reported",
+        ),
+    ],
+    includes: &[],
+};
 
 /// The settings of `detect_drift = true`.
 #[derive(Clone, Debug, Default)]
@@ -55,8 +72,8 @@ impl DriftCheck {
             return None;
         }
 
-        let is_enabled = section.boolean("detect_drift", false);
-        let watch_zeros = section.texts("watch_zeros", MAX_COLUMNS).into_iter().flatten().collect();
+        let is_enabled = section.boolean("detect_drift");
+        let watch_zeros = section.texts("watch_zeros").into_iter().flatten().collect();
         let keys = Self { ignored_columns: members.ignored.clone(), watch_zeros };
         is_enabled.then_some(keys)
     }

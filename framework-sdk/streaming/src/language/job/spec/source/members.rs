@@ -4,11 +4,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_job_file::keys::{Key, KeyGroup};
+
 use super::Input;
 use crate::language::job::parse::section::Section;
-use crate::language::job::parse::validate::MAX_COLUMNS;
 use crate::language::job::spec::registry::MAX_ALIASES;
 use crate::language::job::{FileFormat, MessageFormat};
+
+const MISSING_MEMBERS: [(&str, MissingMembers); 3] = [
+    ("detect", MissingMembers::Detect),
+    ("bad_record", MissingMembers::BadRecord),
+    ("null", MissingMembers::Null),
+];
+
+pub(super) const KEYS: KeyGroup = KeyGroup {
+    reference: "source",
+    keys: &[
+        Key::texts("columns[].aliases", MAX_ALIASES)
+            .about("Up to {max} other names of a JSON member, or of a field in a schema"),
+        Key::choice("missing_members", &MISSING_MEMBERS)
+            .default("detect")
+            .about("{choices}; see [missing members](../streaming/files.md#missing-json-members)"),
+    ],
+    includes: &[],
+};
 
 /// How the names in the input correspond to the columns.
 #[derive(Clone, Debug, Default)]
@@ -33,16 +52,11 @@ pub(crate) enum MissingMembers {
 
 impl MemberRules {
     pub(super) fn read(section: &mut Section<'_>, input: &Input) -> Self {
-        let choices = [
-            ("detect", MissingMembers::Detect),
-            ("bad_record", MissingMembers::BadRecord),
-            ("null", MissingMembers::Null),
-        ];
-        let missing = section.choice("missing_members", &choices, Some(MissingMembers::Detect));
+        let missing = section.choice("missing_members", &MISSING_MEMBERS);
 
         let mut ignored = BTreeSet::new();
         if matches!(input, Input::Files(_) | Input::Kafka(_)) {
-            ignored.extend(section.texts("ignored_columns", MAX_COLUMNS).into_iter().flatten());
+            ignored.extend(section.texts("ignored_columns").into_iter().flatten());
         }
         Self { missing, aliases: BTreeMap::new(), ignored }
     }
@@ -57,7 +71,7 @@ impl MemberRules {
             Input::Generator(_) => false,
         };
 
-        let Some(aliases) = section.texts("aliases", MAX_ALIASES) else { return };
+        let Some(aliases) = section.texts("aliases") else { return };
         if !is_json {
             section
                 .report("aliases", "needs JSON or a schema; for JSON files, set `source.format = \"jsonl\"`");

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
+
 use super::TimeFormat;
 use crate::language::job::Rules;
 use crate::language::job::parse::read_zone;
@@ -14,6 +16,34 @@ use crate::language::time::{TimeParser, Zone, parse_date};
 use crate::language::value::decimal::parse_size;
 use crate::language::value::number::Separators;
 use crate::language::value::{Column, Type};
+
+const THOUSANDS_SEPARATORS: [(&str, char); 5] = [(",", ','), (".", '.'), (" ", ' '), ("'", '\''), ("_", '_')];
+
+pub(crate) const NOTATION_KEYS: KeyGroup = KeyGroup {
+    reference: "Notation",
+    keys: &[
+        Key::boolean("decimal_comma")
+            .about("Numbers are written `2,5`. JSON and Parquet numbers are not affected"),
+        Key::choice("thousands_separator", &THOUSANDS_SEPARATORS)
+            .about("{choices} between groups of three digits"),
+        Key::new("zone", ValueType::Syntax("zone"))
+            .about("Zone of times without an offset. Without it, they are bad records"),
+        Key::boolean("check_epoch_unit")
+            .default("true")
+            .about("An epoch value that is in the years 2000 to 2049 only in another unit is a bad record"),
+        Key::text("columns[].format")
+            .default_note("`\"rfc3339\"`")
+            .about("[Time format](types.md#time-formats) of a `time`, `time_us` or `date` column"),
+        Key::new("columns[].zone", ValueType::Syntax("zone"))
+            .default_note("`zone`")
+            .about("Zone of a `time` or `time_us` column"),
+        Key::text("columns[].first_day").about(
+            "For a `format` [without a year](types.md#logs-without-a-year), the first day of the twelve \
+             months that the times are in",
+        ),
+    ],
+    includes: &[],
+};
 
 /// How numbers and times are written in the input.
 #[derive(Clone, Debug, Default)]
@@ -37,9 +67,8 @@ pub struct Notation {
 impl Notation {
     /// Reads the keys that apply to all columns.
     pub(crate) fn read(section: &mut Section<'_>) -> Self {
-        let decimal_comma = section.boolean("decimal_comma", false);
-        let choices = [",", ".", " ", "'", "_"].map(|text| (text, text.chars().next()));
-        let thousands = section.choice("thousands_separator", &choices, Some(None));
+        let decimal_comma = section.boolean("decimal_comma");
+        let thousands = section.optional_choice("thousands_separator", &THOUSANDS_SEPARATORS);
         if thousands == Some(if decimal_comma { ',' } else { '.' }) {
             section
                 .report("thousands_separator", "is also the decimal separator; change it or `decimal_comma`");
@@ -47,7 +76,7 @@ impl Notation {
 
         Self {
             separators: Separators { decimal_comma, thousands },
-            trusts_epoch_unit: !section.boolean("check_epoch_unit", true),
+            trusts_epoch_unit: !section.boolean("check_epoch_unit"),
             zone: read_zone(section),
             ..Self::default()
         }

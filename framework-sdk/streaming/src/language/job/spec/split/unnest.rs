@@ -1,6 +1,7 @@
 //! The `unnest` operator, which emits a record for each element of an array: its type and validation.
 
 use serde::Serialize;
+use tepui_job_file::keys::{Key, KeyGroup};
 
 use crate::language::job::Term;
 use crate::language::job::expr::{Context, parser};
@@ -8,6 +9,20 @@ use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::read_column_type;
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
+
+pub(crate) const KEYS: KeyGroup = KeyGroup {
+    reference: "operators",
+    keys: &[
+        Key::text("unnest").about(
+            "Expression for an [array](expressions.md#unnesting), of which each element gives a record",
+        ),
+        Key::text("type").default_note("`\"text\"`").about("With `unnest`: type of the element"),
+        Key::text("position").about("With `unnest`: column for the element's position, from 1"),
+        Key::boolean("keep_empty")
+            .about("With `unnest`: whether a null or empty array gives a record with nulls"),
+    ],
+    includes: &[],
+};
 
 /// Emits one record per element of a JSON array. Its columns replace those of the same name, or are appended.
 #[derive(Clone, Debug, Serialize)]
@@ -32,7 +47,7 @@ impl Unnest {
         let kind = context.use_scale(read_column_type(section, "type").unwrap_or(Type::Text));
         let zone = context.find_cast_zone(&Column { name: name.clone(), kind: Type::Json }, kind);
         let position = section.has("position").then(|| section.text("position"));
-        let keep_empty = section.boolean("keep_empty", false);
+        let keep_empty = section.boolean("keep_empty");
         if position.as_ref() == Some(&name) {
             section.report("position", "must differ from `as`");
         }

@@ -1,0 +1,53 @@
+//! The declared keys of one TOML table, resolved from the groups and paths that contribute to it.
+
+use crate::keys::{Key, KeyGroup, ValueType};
+
+/// Stands for any name that the user chooses.
+pub const ANY_NAME: &str = "*";
+
+/// The keys at and below one table, each with its path from there.
+#[derive(Clone, Default)]
+pub struct Scope(Vec<(&'static str, &'static Key)>);
+
+impl Scope {
+    pub fn new(groups: &[KeyGroup]) -> Self {
+        let mut scope = Self::default();
+        scope.add(groups);
+        scope
+    }
+
+    pub fn add(&mut self, groups: &[KeyGroup]) {
+        for group in groups {
+            self.0.extend(group.keys.iter().map(|key| (key.path, key)));
+            self.add(group.includes);
+        }
+    }
+
+    /// Returns the first name of each path. A table's name is repeated for the keys within it.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().filter_map(|&(path, _)| path.split(['.', '[']).next())
+    }
+
+    /// Returns the declaration of a name. A table that only occurs in paths has none.
+    pub fn find(&self, name: &str) -> Option<&'static Key> {
+        let find = |name: &str| self.0.iter().find(|(path, _)| *path == name).map(|(_, key)| *key);
+        find(name).or_else(|| find(ANY_NAME))
+    }
+
+    /// Returns the scope of the table `name`, or of each table in that array.
+    pub fn enter(&self, name: &str) -> Self {
+        let mut inner = match self.find(name) {
+            Some(key) if key.types().iter().any(|found| matches!(found, ValueType::Recursive)) => {
+                self.clone()
+            }
+            Some(key) => Self::new(key.members),
+            None => Self::default(),
+        };
+
+        inner.0.extend(self.0.iter().filter_map(|&(path, key)| {
+            let rest = path.strip_prefix(name)?.trim_start_matches("[]").strip_prefix('.')?;
+            Some((rest, key))
+        }));
+        inner
+    }
+}
