@@ -64,6 +64,25 @@ impl Claims {
     }
 }
 
+/// Why a token is invalid. It never contains any part of the token.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("a part is not base64url")]
+    Encoding,
+    #[error("expecting three parts")]
+    Parts,
+    #[error("wrong signature")]
+    Signature,
+    #[error("malformed header")]
+    Header,
+    #[error("expecting a JWT with HS256 and no extensions")]
+    Unsupported,
+    #[error("malformed claims")]
+    Claims,
+    #[error("it has expired")]
+    Expired,
+}
+
 impl TokenSigner {
     /// Reads the key, which is the raw content of the file. The path may be a `file://` URL with an absolute path.
     ///
@@ -103,28 +122,25 @@ impl TokenSigner {
     }
 
     /// Returns a token's claims if it was signed with the key and has not expired at `now_s`, in Unix seconds.
-    ///
-    /// # Errors
-    /// Returns the reason, which never contains any part of the token.
-    pub(crate) fn verify(&self, token: &str, now_s: f64) -> Result<Claims, &'static str> {
-        let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part is not base64url");
-        let (signed, signature) = token.rsplit_once('.').ok_or("expecting three parts")?;
-        let (header, payload) = signed.split_once('.').ok_or("expecting three parts")?;
+    pub(crate) fn verify(&self, token: &str, now_s: f64) -> Result<Claims, TokenError> {
+        let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Encoding);
+        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Parts)?;
+        let (header, payload) = signed.split_once('.').ok_or(TokenError::Parts)?;
 
         // Verify the signature first, so that no untrusted JSON is parsed.
-        hmac::verify(&self.key, signed.as_bytes(), &decode(signature)?).map_err(|_| "wrong signature")?;
+        hmac::verify(&self.key, signed.as_bytes(), &decode(signature)?).map_err(|_| TokenError::Signature)?;
 
-        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "malformed header")?;
+        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Header)?;
         if header.alg != ALGORITHM
             || header.typ.is_some_and(|kind| kind != TOKEN_TYPE)
             || header.crit.is_some()
         {
-            return Err("expecting a JWT with HS256 and no extensions");
+            return Err(TokenError::Unsupported);
         }
 
-        let payload: Payload = serde_json::from_slice(&decode(payload)?).map_err(|_| "malformed claims")?;
+        let payload: Payload = serde_json::from_slice(&decode(payload)?).map_err(|_| TokenError::Claims)?;
         if payload.exp.is_some_and(|end| end <= now_s) {
-            return Err("it has expired");
+            return Err(TokenError::Expired);
         }
         Ok(payload.claims)
     }
@@ -158,8 +174,8 @@ mod tests {
         let tokens = TokenSigner::new(&key);
         let anonymous = Claims { fid: None, eid: None, cid: None };
         assert_eq!(tokens.verify(token, 1_300_819_379.0), Ok(anonymous));
-        assert_eq!(tokens.verify(token, 1_300_819_380.0), Err("it has expired"));
-        assert_eq!(TokenSigner::new(KEY).verify(token, 0.0), Err("wrong signature"));
+        assert_eq!(tokens.verify(token, 1_300_819_380.0).unwrap_err().to_string(), "it has expired");
+        assert_eq!(TokenSigner::new(KEY).verify(token, 0.0).unwrap_err().to_string(), "wrong signature");
     }
 
     #[test]
@@ -168,7 +184,10 @@ mod tests {
         let claims = Claims::new("f", "e\"\u{fc}", "c");
         let token = tokens.sign(&claims);
         assert_eq!(tokens.verify(&token, 2e9), Ok(claims));
-        assert_eq!(TokenSigner::new(b"another").verify(&token, 0.0), Err("wrong signature"));
+        assert_eq!(
+            TokenSigner::new(b"another").verify(&token, 0.0).unwrap_err().to_string(),
+            "wrong signature"
+        );
         // Changing, dropping or adding any byte invalidates the token.
         for at in 0..token.len() {
             let mut bytes = token.clone().into_bytes();

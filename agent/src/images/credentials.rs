@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::error::CredentialsError;
 use super::manifest::parse_json;
 use super::reference::{parse_host, strip_scheme};
 
@@ -32,8 +33,8 @@ impl Credentials {
         Self { origin: Some(Login::Basic(user.to_owned(), password.to_owned())), ..Self::default() }
     }
 
-    pub(super) fn parse_secret(value: &[u8]) -> Result<Self, String> {
-        let text = str::from_utf8(value).map_err(|_| "it is not UTF-8 text; save it as UTF-8")?;
+    pub(super) fn parse_secret(value: &[u8]) -> Result<Self, CredentialsError> {
+        let text = str::from_utf8(value).map_err(|_| CredentialsError::Encoding)?;
         let text = text.trim_start_matches('\u{feff}').trim();
 
         match text.split_once(':') {
@@ -41,11 +42,11 @@ impl Credentials {
             Some((user, password)) if !text.contains(char::is_control) => {
                 Ok(Self::for_origin(user, password))
             }
-            _ => Err("expected a Docker config.json or USER:PASSWORD".to_owned()),
+            _ => Err(CredentialsError::UnknownForm),
         }
     }
 
-    pub(super) fn parse_config(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_config(text: &str) -> Result<Self, CredentialsError> {
         let config: Value = parse_json("config.json", text.as_bytes())?;
         let mut by_host = BTreeMap::new();
         let find_host = |key: &str| parse_host(strip_scheme(key.trim()).split('/').next()?);
@@ -56,15 +57,16 @@ impl Credentials {
 
         // The older `.dockercfg` has its entries at the top level.
         let entries =
-            config.get("auths").unwrap_or(&config).as_object().ok_or("expected an `auths` object")?;
+            config.get("auths").unwrap_or(&config).as_object().ok_or(CredentialsError::NoEntries)?;
         for (key, entry) in entries {
             // Docker Desktop stores OAuth tokens beside the Docker Hub login.
             if key.ends_with("/access-token") || key.ends_with("/refresh-token") {
                 continue;
             }
 
-            let host = find_host(key).ok_or("a key of `auths` is not HOST[:PORT] or a URL")?;
-            let login = parse_entry(entry).map_err(|reason| format!("the entry for {host}: {reason}"))?;
+            let host = find_host(key).ok_or(CredentialsError::Host)?;
+            let login = parse_entry(entry)
+                .map_err(|reason| CredentialsError::Entry { host: host.clone(), reason })?;
             if let Some(login) = login {
                 by_host.insert(host, login);
             } else if config.get("credsStore").is_some() {
@@ -132,7 +134,9 @@ mod tests {
         for text in
             ["hunter2", "{hunter2", r#"{"auths": "hunter2"}"#, r#"{"auths": {"h": {"auth": "hunter2"}}}"#]
         {
-            assert!(!Credentials::parse_secret(text.as_bytes()).err().unwrap().contains("hunter2"));
+            assert!(
+                !Credentials::parse_secret(text.as_bytes()).err().unwrap().to_string().contains("hunter2")
+            );
         }
     }
 }

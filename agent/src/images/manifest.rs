@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Failure;
+use super::error::FormatError;
 use super::reference::parse_digest;
 
 /// Maximum nesting of image indexes. Anything deeper is treated as a cycle.
@@ -23,7 +24,7 @@ pub(super) enum Manifest {
 }
 
 impl Manifest {
-    pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(json: &[u8]) -> Result<Self, FormatError> {
         #[derive(Deserialize)]
         struct Fields {
             manifests: Option<Vec<Descriptor>>,
@@ -35,13 +36,13 @@ impl Manifest {
         match (manifests, config) {
             (Some(entries), _) => Ok(Self::Index(entries)),
             (None, Some(config)) => Ok(Self::Image { config, layers: layers.unwrap_or_default() }),
-            (None, None) => Err("the manifest is neither OCI nor Docker schema 2".to_owned()),
+            (None, None) => Err(FormatError::Schema),
         }
     }
 }
 
 /// Returns the entry of an index for this platform. The lowest variant runs on every CPU.
-pub(super) fn select_native(entries: &[Descriptor]) -> Result<&Descriptor, String> {
+pub(super) fn select_native(entries: &[Descriptor]) -> Result<&Descriptor, FormatError> {
     let native = entries.iter().filter(|entry| entry.platform.as_ref().is_none_or(Platform::is_native));
     let best = native.min_by_key(|entry| {
         (entry.platform.is_none(), entry.platform.as_ref().map(|platform| &platform.variant))
@@ -50,7 +51,7 @@ pub(super) fn select_native(entries: &[Descriptor]) -> Result<&Descriptor, Strin
     best.ok_or_else(|| {
         let others: Vec<_> =
             entries.iter().flat_map(|entry| &entry.platform).take(8).map(Platform::to_string).collect();
-        format!("no manifest for {}, only for [{}]", Platform::native(), others.join(", "))
+        FormatError::ForeignPlatforms { others }
     })
 }
 
@@ -128,16 +129,12 @@ impl fmt::Display for Platform {
 }
 
 /// Parses JSON, with an error that does not quote it.
-pub(super) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, String> {
+pub(super) fn parse_json<T: DeserializeOwned>(what: &'static str, json: &[u8]) -> Result<T, FormatError> {
     serde_json::from_slice(json).map_err(|error| {
         if error.is_data() {
-            format!(
-                "malformed {what}: missing or invalid field at line {} column {}",
-                error.line(),
-                error.column()
-            )
+            FormatError::Field { what, line: error.line(), column: error.column() }
         } else {
-            format!("malformed {what}: {error}")
+            FormatError::Syntax { what, error }
         }
     })
 }

@@ -12,6 +12,7 @@
 mod cache;
 mod checksum;
 mod credentials;
+mod error;
 mod helper;
 mod image_dir;
 mod jobs;
@@ -38,6 +39,7 @@ use tokio_util::task::TaskTracker;
 
 use self::cache::{ImageCache, Lease, hash_key};
 use self::credentials::Credentials;
+use self::error::FormatError;
 use self::helper::Job;
 pub(crate) use self::helper::run_helper;
 use self::jobs::{JobRunner, ProgressTarget};
@@ -116,6 +118,12 @@ impl From<String> for Failure {
     }
 }
 
+impl From<FormatError> for Failure {
+    fn from(error: FormatError) -> Self {
+        error.to_string().into()
+    }
+}
+
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         let is_limit = error.kind() == io::ErrorKind::QuotaExceeded;
@@ -164,7 +172,7 @@ impl ImageStore {
         shim_command: Vec<OsString>,
         tracker: TaskTracker,
     ) -> Result<Self, Error> {
-        options.validate().map_err(Error::Config)?;
+        options.validate().map_err(|error| Error::Config(error.to_string()))?;
         let cache = Arc::new(ImageCache::new(layout, options.cache_bytes));
         let jobs = Arc::new(JobRunner::new(cache.clone(), &options, shim_command, tracker));
         Ok(Self { image_dir, options: Arc::new(options), cache, jobs })
@@ -241,7 +249,8 @@ impl ImageStore {
         credentials: Credentials,
         progress: ProgressTarget<'_>,
     ) -> Result<Image, Failure> {
-        let reference = ImageReference::parse(&wanted.name, &self.options.default_host()?)?;
+        let default_host = self.options.default_host().map_err(io::Error::other)?;
+        let reference = ImageReference::parse(&wanted.name, &default_host)?;
         let options = self.options.clone();
         let cache = self.cache.clone();
         let is_forced = wanted.force_pull;

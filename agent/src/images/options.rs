@@ -6,20 +6,20 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::credentials::{Credentials, Login};
+use super::error::OptionsError;
 use super::reference::{ImageReference, parse_host, strip_port, strip_scheme};
 use super::registry::{Endpoint, RemoteImage};
 use crate::config::pull::PullOptions;
-use crate::error::format_error_chain;
 
 impl PullOptions {
-    pub(super) fn validate(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), OptionsError> {
         if self.stall_timeout.is_zero() || self.timeout.is_zero() {
-            return Err("--registry-stall-timeout and --image-pull-timeout must be positive".to_owned());
+            return Err(OptionsError::ZeroTimeout);
         }
         self.locate(ImageReference::parse("any", &self.default_host()?)?, &Credentials::default()).map(drop)
     }
 
-    pub(super) fn default_host(&self) -> Result<String, String> {
+    pub(super) fn default_host(&self) -> Result<String, OptionsError> {
         parse_registry("--docker-registry", &self.default_registry)
     }
 
@@ -28,7 +28,7 @@ impl PullOptions {
         &self,
         reference: ImageReference,
         task: &Credentials,
-    ) -> Result<RemoteImage, String> {
+    ) -> Result<RemoteImage, OptionsError> {
         let mut hosts = Vec::new();
         let mut insecure_hosts = Vec::new();
         for registry in &self.insecure_registries {
@@ -50,7 +50,7 @@ impl PullOptions {
         }
         hosts.push(reference.registry.clone());
 
-        let agent = self.read_credentials().map_err(|error| format!("--docker-config: {error}"))?;
+        let agent = self.read_credentials()?;
         let endpoints = hosts.into_iter().map(|host| {
             let login = task.find(&host, host == reference.registry).or_else(|| agent.find(&host, false));
             let name = strip_port(&host);
@@ -63,29 +63,32 @@ impl PullOptions {
             endpoints: endpoints.collect(),
             reference,
             insecure_hosts,
-            ca_certs: self.read_ca_certs().map_err(|error| format!("--registry-ca: {error}"))?,
+            ca_certs: self.read_ca_certs()?,
             stall_timeout: self.stall_timeout,
             retry_delay: self.retry_delay,
         })
     }
 
-    fn read_credentials(&self) -> Result<Credentials, String> {
+    fn read_credentials(&self) -> Result<Credentials, OptionsError> {
         let Some(path) = &self.docker_config else { return Ok(Credentials::default()) };
-        let text = tepui_tls::read_text(path).map_err(|error| format_error_chain(&error))?;
-        Credentials::parse_config(&text).map_err(|error| format!("{}: {error}", path.display()))
+        let text = tepui_tls::read_text(path)
+            .map_err(|error| OptionsError::Read { flag: "--docker-config", error })?;
+        Credentials::parse_config(&text)
+            .map_err(|error| OptionsError::Credentials { path: path.clone(), error })
     }
 
-    fn read_ca_certs(&self) -> Result<Vec<Vec<u8>>, String> {
+    fn read_ca_certs(&self) -> Result<Vec<Vec<u8>>, OptionsError> {
         let mut all = Vec::new();
         for path in &self.ca_files {
-            let text = tepui_tls::read_text(path).map_err(|error| format_error_chain(&error))?;
+            let text = tepui_tls::read_text(path)
+                .map_err(|error| OptionsError::Read { flag: "--registry-ca", error })?;
             let pem = tepui_tls::normalize_pem(&text);
             let certs: Vec<_> =
                 CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap_or_default();
 
             let (valid, invalid) = rustls::RootCertStore::empty().add_parsable_certificates(certs.clone());
             if valid == 0 || invalid > 0 {
-                return Err(format!("{}: expected certificates in PEM format", path.display()));
+                return Err(OptionsError::Certificates(path.clone()));
             }
             all.extend(certs.iter().map(|cert| cert.to_vec()));
         }
@@ -93,7 +96,6 @@ impl PullOptions {
     }
 }
 
-fn parse_registry(flag: &str, text: &str) -> Result<String, String> {
-    parse_host(strip_scheme(text.trim()).trim_end_matches('/'))
-        .ok_or_else(|| format!("{flag}: expected HOST[:PORT], or a URL without a path or credentials"))
+fn parse_registry(flag: &'static str, text: &str) -> Result<String, OptionsError> {
+    parse_host(strip_scheme(text.trim()).trim_end_matches('/')).ok_or(OptionsError::Registry { flag })
 }

@@ -6,6 +6,7 @@ use std::net::Ipv6Addr;
 use ring::digest::{Algorithm, SHA256, SHA512};
 use serde::{Deserialize, Serialize};
 
+use super::error::FormatError;
 use crate::config::pull::DOCKER_HUB;
 
 const MAX_NAME_BYTES: usize = 255;
@@ -21,7 +22,7 @@ pub(super) struct ImageReference {
 }
 
 impl ImageReference {
-    pub(super) fn parse(text: &str, default_registry: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, default_registry: &str) -> Result<Self, FormatError> {
         let (tagged, digest) =
             text.split_once('@').map_or((text, None), |(name, digest)| (name, Some(digest)));
         let (name, tag) =
@@ -37,8 +38,7 @@ impl ImageReference {
             && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
         let is_valid = is_tag && name.len() <= MAX_NAME_BYTES && path.split('/').all(is_path_component);
         let registry = if is_valid { parse_host(host) } else { None };
-        let registry = registry
-            .ok_or("invalid image name; expected [HOST/]PATH[:TAG][@DIGEST] with a lowercase path")?;
+        let registry = registry.ok_or(FormatError::Name)?;
         digest.map(parse_digest).transpose()?;
 
         let prefix = if registry == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
@@ -89,15 +89,12 @@ pub(super) fn strip_scheme(url: &str) -> &str {
 }
 
 /// Splits a digest into its algorithm and hexadecimal value.
-pub(super) fn parse_digest(text: &str) -> Result<(&'static Algorithm, &str), String> {
+pub(super) fn parse_digest(text: &str) -> Result<(&'static Algorithm, &str), FormatError> {
     let is_hex = |value: &str| value.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     match text.split_once(':').filter(|(_, value)| is_hex(value)) {
         Some(("sha256", value)) if value.len() == 64 => Ok((&SHA256, value)),
         Some(("sha512", value)) if value.len() == 128 => Ok((&SHA512, value)),
-        _ => {
-            Err("invalid digest; expected sha256: or sha512: and the full lowercase hexadecimal value"
-                .to_owned())
-        }
+        _ => Err(FormatError::Digest),
     }
 }
 
@@ -124,7 +121,7 @@ mod tests {
         let invalid =
             "|App|a:|a:-1|a//b|a/../b|a..b|a b|a:1?x|a@sha256:ab|http://h/a|u:p@h.example/a|h:99999/a|h.x#/a";
         for text in invalid.split('|').chain([&*"a".repeat(256)]) {
-            assert!(parse(text).unwrap_err().starts_with("invalid"), "{text}");
+            assert!(parse(text).unwrap_err().to_string().starts_with("invalid"), "{text}");
         }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn authenticate(
     let Some(token) = token else { return Err(invalid("expecting a Bearer token")) };
 
     let now = unix_time();
-    tokens.verify(token, now.as_secs_f64()).map(Some).map_err(invalid)
+    tokens.verify(token, now.as_secs_f64()).map(Some).map_err(|error| invalid(&error.to_string()))
 }
 
 fn unauthorized(reason: &str, challenge: &str) -> HttpError {

@@ -342,11 +342,12 @@ fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
 }
 
 /// Checks the limits, and that each digest is safe to put into a URL.
-fn validate_blobs(config: &Descriptor, layers: &[Descriptor]) -> Result<(), String> {
+fn validate_blobs(config: &Descriptor, layers: &[Descriptor]) -> Result<(), Failure> {
     if layers.len() > MAX_LAYERS || config.size > MAX_DOCUMENT_BYTES {
         return Err(format!(
             "the image exceeds {MAX_LAYERS} layers or {MAX_DOCUMENT_BYTES} bytes of configuration"
-        ));
+        )
+        .into());
     }
 
     for blob in layers.iter().chain([config]) {
