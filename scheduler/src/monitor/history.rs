@@ -19,6 +19,8 @@ use super::problem::Severity;
 use crate::view::amounts::Scalars;
 use crate::view::counts;
 
+const OBJECT_KINDS: [&str; 9] =
+    ["cluster", "master", "agent", "framework", "role", "job", "driver", "stream", "task"];
 /// Each kind of object has its own limit, so that failing tasks do not displace a failover.
 pub(super) const MAX_EVENTS_PER_KIND: usize = 250;
 /// Further events of one type in one analysis are only counted.
@@ -106,6 +108,16 @@ pub(super) struct History {
     pub(super) is_dirty: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EventQueryError {
+    #[error("'after' must be the cursor of an earlier response")]
+    Cursor,
+    #[error("'severity' must be info, warning or critical")]
+    Severity,
+    #[error("'kind' must be one of {}", OBJECT_KINDS.join(", "))]
+    Kind,
+}
+
 impl History {
     pub(super) fn load(path: &Path) -> Self {
         let mut bytes = Vec::new();
@@ -176,18 +188,17 @@ impl History {
         &self,
         query: &EventQuery<'_>,
         is_visible: &dyn Fn(&Subject) -> bool,
-    ) -> Result<EventPage, String> {
+    ) -> Result<EventPage, EventQueryError> {
         let after = query.after.map(str::parse::<u64>).transpose();
-        let after = after.or(Err("'after' must be the cursor of an earlier response"))?;
+        let after = after.or(Err(EventQueryError::Cursor))?;
         let severity = match query.severity {
             None | Some("info") => Severity::Info,
             Some("warning") => Severity::Warning,
             Some("critical") => Severity::Critical,
-            Some(_) => return Err("'severity' must be info, warning or critical".to_owned()),
+            Some(_) => return Err(EventQueryError::Severity),
         };
-        let kinds = ["cluster", "master", "agent", "framework", "role", "job", "driver", "stream", "task"];
-        if query.object.kind.is_some_and(|kind| !kinds.contains(&kind)) {
-            return Err(format!("'kind' must be one of {}", kinds.join(", ")));
+        if query.object.kind.is_some_and(|kind| !OBJECT_KINDS.contains(&kind)) {
+            return Err(EventQueryError::Kind);
         }
 
         let words = query.q.unwrap_or_default().to_lowercase();

@@ -16,7 +16,7 @@ use tepui_views::cluster::{self, Cluster, EventPage, Overview};
 use tepui_views::workloads::{JobRow, Stream, StreamRow};
 
 use super::detect::secrets;
-use super::history::{EventQuery, MAX_RELATED_OBJECTS};
+use super::history::{EventQuery, EventQueryError, MAX_RELATED_OBJECTS};
 use super::jobs::{role_of, with_drivers};
 use super::object::{ObjectFilter, Subject, abridge, shorten};
 use super::problem::{self, Cause, KINDS, Problem};
@@ -107,7 +107,7 @@ impl<'a> Report<'a> {
     ///
     /// # Errors
     /// A message about an invalid parameter.
-    pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<EventPage, String> {
+    pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<EventPage, EventQueryError> {
         lock(&self.monitor.history).query(query, &|subject| self.sees(subject))
     }
 

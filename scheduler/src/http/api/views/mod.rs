@@ -249,7 +249,7 @@ fn list_events(scope: &Scope) -> ViewResult<EventPage> {
         offset: query.offset,
         limit: query.limit,
     });
-    events.map_err(HttpError::bad_request)
+    events.map_err(|error| HttpError::bad_request(error.to_string()))
 }
 
 fn conflict(reason: String) -> HttpError {
