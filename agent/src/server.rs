@@ -89,7 +89,7 @@ impl Server {
         let host = addresses::advertised_ip(&config);
         addresses::warn_if_unreachable(&config.masters, host);
         let info = agent_info(&config, host, resources, attributes);
-        let rebooted = containerizer::has_rebooted(&layout);
+        let rebooted = containerizer::has_rebooted(&layout)?;
         config.reconfiguration.check(file.state(), &info, rebooted).map_err(Error::Reconfigured)?;
 
         let masters = watch::Sender::new(file.state().masters.clone());

@@ -67,7 +67,7 @@ pub(crate) fn check_present(layout: &Layout, name: &VolumeName) -> io::Result<()
 
     // A mount point stays behind as a directory that is empty, or has older files.
     let marker = layout.mount_marker(name);
-    match (is_mount_point(&volume)?, marker.exists()) {
+    match (is_mount_point(&volume)?, marker.try_exists()?) {
         (true, false) => create_durably(layout, &marker),
         (false, true) => missing(&format!("is not mounted; to use it as it is, remove {}", marker.display())),
         (true, true) | (false, false) => Ok(()),
@@ -545,5 +545,34 @@ mod tests {
 
         fs::remove_file(layout.volumes()).unwrap();
         expose(&layout, &[resource("v", "data")], &[], &layout.sandboxes()).unwrap();
+    }
+
+    fn make_unreadable(path: &Path) {
+        fs::create_dir_all(parent_dir(path)).unwrap();
+        symlink(path, path).unwrap();
+    }
+
+    #[test]
+    fn an_unreadable_mount_marker_does_not_pass_for_a_plain_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let name = name("a", "v");
+        create(&layout, &name).unwrap();
+        check_present(&layout, &name).unwrap();
+
+        make_unreadable(&layout.mount_marker(&name));
+        assert!(check_present(&layout, &name).is_err());
+    }
+
+    #[test]
+    fn an_unreadable_enclosure_fails_the_export_and_the_destruction() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let name = name("a", "v");
+        create(&layout, &name).unwrap();
+
+        make_unreadable(&parent_dirs::find_enclosed_path(&layout.volume(&name)).unwrap());
+        assert!(find_content(&layout, &name).is_err());
+        assert!(destroy(&layout, &name).is_err());
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct RecoveredContainers {
 /// # Errors
 /// The runtime directories cannot be read or written.
 pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContainers, Error> {
-    let rebooted = has_rebooted(layout);
+    let rebooted = has_rebooted(layout)?;
     let mut processes = Vec::new();
     let mut executors = Vec::new();
     let mut adopted = Vec::new();
@@ -101,9 +101,14 @@ fn surviving_executors(state: &State) -> impl Iterator<Item = (&ExecutorKey, &Ex
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Returns whether the host has rebooted since [`recover`] was last called. Blocking.
-pub(crate) fn has_rebooted(layout: &Layout) -> bool {
-    let before = fs::read_to_string(layout.boot_id()).unwrap_or_default();
-    !before.is_empty() && before != fs::read_to_string(BOOT_ID_PATH).unwrap_or_default()
+///
+/// A corrupt record counts as a reboot: after a missed one, a command whose start record was lost would run again.
+pub(crate) fn has_rebooted(layout: &Layout) -> Result<bool, Error> {
+    match fs::read(layout.boot_id()) {
+        Ok(before) => Ok(before != fs::read(BOOT_ID_PATH).unwrap_or_default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::file("read", &layout.boot_id())(error)),
+    }
 }
 
 fn record_boot_id(layout: &Layout, rebooted: bool) -> io::Result<()> {
@@ -235,4 +240,27 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_or_corrupt_boot_id_hides_no_reboot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        assert!(!has_rebooted(&layout).unwrap());
+
+        for corrupt in [&b""[..], b"\xff"] {
+            fs::write(layout.boot_id(), corrupt).unwrap();
+            assert!(has_rebooted(&layout).unwrap());
+            record_boot_id(&layout, true).unwrap();
+            assert!(!has_rebooted(&layout).unwrap());
+        }
+
+        fs::remove_file(layout.boot_id()).unwrap();
+        fs::create_dir(layout.boot_id()).unwrap();
+        assert!(matches!(has_rebooted(&layout), Err(Error::File { .. })));
+    }
 }

@@ -22,7 +22,7 @@ use tepui_std_ext::sync::lock;
 
 use super::{Image, RuntimeConfig, checksum, format_size};
 use crate::layout::{Layout, reset_age};
-use crate::runtime_dir::nested::with_descendants;
+use crate::runtime_dir::nested::NESTED_DIR;
 use crate::runtime_dir::records;
 
 /// Part of every key. Increase it when layers are applied differently, so that older trees are not reused.
@@ -325,16 +325,38 @@ fn list(dir: &Path) -> Vec<Entry> {
 /// Returns the image roots of the containers that have not exited.
 fn find_used_roots(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
     let mut used = BTreeSet::new();
-    for entry in fs::read_dir(layout.containers())? {
-        for dir in with_descendants(entry?.path()) {
-            match records::read_spec(&dir) {
-                Ok(_) if matches!(records::read_exit(&dir), Ok(Some(_))) => {}
-                Ok(spec) => used
-                    .extend(spec.namespaces.and_then(|view| view.root).map(|root| PathBuf::from(root.image))),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
+    let mut pending: Vec<_> = fs::read_dir(layout.containers())?.collect();
+    while let Some(entry) = pending.pop() {
+        let dir = entry?.path();
+        match fs::read_dir(dir.join(NESTED_DIR)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            children => pending.extend(children?),
+        }
+
+        match records::read_spec(&dir) {
+            Ok(_) if matches!(records::read_exit(&dir), Ok(Some(_))) => {}
+            Ok(spec) => {
+                used.extend(spec.namespaces.and_then(|view| view.root).map(|root| PathBuf::from(root.image)))
             }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(used)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_list_of_nested_containers_frees_no_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        fs::create_dir_all(layout.container("c")).unwrap();
+        assert!(find_used_roots(&layout).unwrap().is_empty());
+
+        std::os::unix::fs::symlink(NESTED_DIR, layout.container("c").join(NESTED_DIR)).unwrap();
+        assert!(find_used_roots(&layout).is_err());
+    }
 }

@@ -83,7 +83,7 @@ pub(crate) fn enclose_volume(volume: &Path) -> io::Result<()> {
 /// interrupted.
 pub(crate) fn restore_volume(volume: &Path) -> io::Result<()> {
     let enclosed = find_enclosed_path(volume)?;
-    if !enclosed.is_dir() {
+    if !enclosed.try_exists()? || !enclosed.is_dir() {
         return Ok(());
     }
 

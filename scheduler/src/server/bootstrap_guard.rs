@@ -12,6 +12,7 @@ use tepui_std_ext::fs::AtomicWrite;
 use super::error::ServerError;
 use super::startup::listen;
 use crate::config::Config;
+use crate::layout::REJOINED_FILE;
 
 /// Records a refusal. A service manager keeps restarting the master, also after `tepui raft remove`, when no other
 /// master connects to it any more.
@@ -28,8 +29,9 @@ pub(super) async fn ensure_no_existing_cluster(config: &Config) -> Result<(), Se
     }
 
     let path = config.work_dir.join(REFUSAL_FILE);
-    for refusal_file in [path.clone(), config.work_dir.join(crate::layout::REJOINED_FILE)] {
-        if refusal_file.exists() {
+    for refusal_file in [path.clone(), config.work_dir.join(REJOINED_FILE)] {
+        let unreadable = |source| ServerError::File { what: "read", path: refusal_file.clone(), source };
+        if refusal_file.try_exists().map_err(unreadable)? {
             return Err(ServerError::ClusterExists { refusal_file });
         }
     }
@@ -78,7 +80,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { bootstrap: true, ..Config::new(1, dir.path()) };
         std::fs::create_dir_all(dir.path().join("raft/successor")).unwrap();
-        std::fs::write(dir.path().join(crate::layout::REJOINED_FILE), "").unwrap();
+        std::fs::write(dir.path().join(REJOINED_FILE), "").unwrap();
 
         let result = ensure_no_existing_cluster(&config).await;
         assert!(matches!(result, Err(ServerError::ClusterExists { .. })), "{result:?}");
@@ -96,5 +98,15 @@ mod tests {
 
             assert_eq!(listen_period(&config), Duration::from_secs(expected_seconds), "{timing:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_refusal_creates_no_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { bootstrap: true, ..Config::new(1, dir.path()) };
+        std::os::unix::fs::symlink(REFUSAL_FILE, dir.path().join(REFUSAL_FILE)).unwrap();
+
+        let result = ensure_no_existing_cluster(&config).await;
+        assert!(matches!(result, Err(ServerError::File { .. })), "{result:?}");
     }
 }

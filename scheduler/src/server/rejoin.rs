@@ -65,7 +65,7 @@ impl RejoinRequest {
 
     fn read(work_dir: &Path) -> Result<Option<Self>, ServerError> {
         let path = work_dir.join(REQUEST_FILE);
-        if !path.exists() {
+        if matches!(path.try_exists(), Ok(false)) {
             return Ok(None);
         }
 
@@ -203,4 +203,18 @@ fn list_known_masters(config: &Config) -> Vec<Peer> {
     let listed = config.masters.iter().filter(|master| master.node_id != config.node_id);
     known.extend(listed.map(crate::config::MasterAddress::peer));
     known
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_request_is_not_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(RejoinRequest::read(dir.path()).unwrap().is_none());
+
+        std::os::unix::fs::symlink(REQUEST_FILE, dir.path().join(REQUEST_FILE)).unwrap();
+        assert!(matches!(RejoinRequest::read(dir.path()), Err(ServerError::File { .. })));
+    }
 }

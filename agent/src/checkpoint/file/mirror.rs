@@ -77,7 +77,12 @@ pub(super) fn remove(journal: &Path) -> io::Result<()> {
 
 /// Restores what the journal has lost of its mirror. Without a usable mirror, it leaves the journal as it is.
 pub(super) fn repair(path: &Path) -> Result<(), Error> {
-    let mut repaired = fs::read(path_of(path)).unwrap_or_default();
+    let mut repaired = match fs::read(path_of(path)) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound || path.exists() => return Ok(()),
+        // The agent would start without its state, and replace the last copy.
+        Err(error) => return Err(Error::file("read", &path_of(path))(error)),
+    };
     repaired.truncate(measure_intact(&repaired));
     if repaired.len() <= HEADER_BYTES {
         return Ok(());
@@ -215,5 +220,19 @@ mod tests {
         fs::write(path_of(&path), stale).unwrap();
 
         assert_eq!(JournalFile::open_mirrored(&path).unwrap().state().epoch, 9);
+    }
+
+    #[test]
+    fn an_unreadable_mirror_is_an_error_only_if_the_journal_is_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        write_journal(&path);
+        fs::remove_file(path_of(&path)).unwrap();
+        std::os::unix::fs::symlink(path_of(&path), path_of(&path)).unwrap();
+        repair(&path).unwrap();
+
+        fs::remove_file(&path).unwrap();
+        assert!(matches!(JournalFile::open_mirrored(&path), Err(Error::File { .. })));
+        assert!(!path.exists());
     }
 }
