@@ -5,6 +5,7 @@ mod local_cluster;
 mod maintenance;
 mod stream;
 mod version;
+mod views;
 
 use tepui_testkit::{CommandOutput, run_command};
 

@@ -8,6 +8,8 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::conversion::volume_name;
 use tepui_std_ext::text::format_count;
 
+use crate::view::registers::parse_for_stream;
+
 #[derive(Default)]
 pub(crate) struct Coverage {
     /// Streams that may not resume from the backup, even if everything but the masters survives.
@@ -49,12 +51,16 @@ struct WaitingOutput {
 impl Coverage {
     pub(crate) fn assess(registry: &Registry) -> Self {
         let mut coverage = Self::default();
-        for name in registry.drivers.keys() {
-            let Some(register) = registry.register(name, REGISTER_KEY) else { continue };
+        for (name, driver) in &registry.drivers {
             let has_store = registry.register(name, tepui_checkpoints::REGISTER_KEY).is_some();
-            if let Ok(stream) = serde_json::from_slice(&register.value) {
-                coverage.add_stream(name, stream, has_store);
-            }
+            match parse_for_stream(registry, driver, REGISTER_KEY) {
+Ok(Some(stream)) => coverage.add_stream(name, stream, has_store),
+Ok(None) => {}
+Err(_) => coverage.warnings.push(format!(
+                    "stream {name} may not resume from this backup, because the masters cannot read where its data \
+                     is; use `tepui stream savepoint`"
+)),
+}
         }
 
         let volumes =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tepui_proto::observation::{Cause, Subject};
-use tepui_proto::stream_status::REGISTER_KEY;
+use tepui_proto::stream_status::{JOB_VARIABLE, REGISTER_KEY, WAITING_KEY};
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_raft_store::{Election, ElectionKind, Fault, Health, Peer, Status, Timing};
 use tepui_scheduler_core::judge::{Action, Finding, Verdict};
@@ -16,6 +16,7 @@ use super::known_stalls::KnownStalls;
 use super::problem::{KINDS, Problem, Severity};
 use super::tests::{inputs, with_agents};
 use super::{is_stalled, members, streams};
+use crate::backup::Coverage;
 
 /// Returns the kind, the host and the cause of each problem.
 pub(super) fn summarize(problems: &[Problem]) -> String {
@@ -235,5 +236,25 @@ fn every_kind_of_problem_has_an_alert() {
 
     for kind in KINDS.iter().filter(|kind| kind.severity != Severity::Info) {
         assert!(selected.contains(&kind.name) || covered.contains(&kind.name), "{}", kind.name);
+    }
+}
+
+#[test]
+fn an_unreadable_register_is_not_a_healthy_stream() {
+    for (variable, key, expected, backup_warnings) in [
+        (JOB_VARIABLE, REGISTER_KEY, "stream_warning", 1),
+        (JOB_VARIABLE, WAITING_KEY, "stream_warning", 0),
+        ("OF_ANOTHER_FRAMEWORK", REGISTER_KEY, "", 0),
+    ] {
+        let mut registry = with_stream(DriverState::DriverRunning);
+        let command = serde_json::json!({"environment": {"variables": [{"name": variable, "value": ""}]}});
+        let spec = Arc::make_mut(&mut registry.drivers["s"]).spec.as_mut().unwrap();
+        spec.command = serde_json::from_value(command).unwrap();
+
+        let record = RegisterRecord { value: r#"{"problems": 7, "for": 7}"#.into(), ..Default::default() };
+        registry.registers.insert(RegisterKey { scope: "s".into(), key: key.into() }, Arc::new(record));
+
+        assert_eq!(summarize(&detect::find_problems(inputs(&registry, 0))), expected, "{variable} {key}");
+        assert_eq!(Coverage::assess(&registry).warnings.len(), backup_warnings, "{variable} {key}");
     }
 }

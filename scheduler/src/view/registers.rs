@@ -4,11 +4,12 @@
 //! a job's status, redacted.
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tepui_proto::redact::{REDACTED, Redact, is_sensitive_name};
-use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
+use tepui_proto::stream_status::{HISTORY_KEY, JOB_VARIABLE, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::RegisterKey;
+use tepui_scheduler_core::registry::{DriverRecord, RegisterKey};
 
 /// Returns the registers that views of the whole cluster include, which are all but those of large scopes.
 pub(crate) fn list_displayed(registry: &Registry) -> impl Iterator<Item = RegisterKey> {
@@ -21,6 +22,23 @@ pub(crate) fn is_status(key: &str) -> bool {
     [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY, "receivers", "flink.job"].contains(&key)
         || key == tepui_proto::failure::REGISTER_KEY
         || (key.starts_with("flink.run.") && key.ends_with(".checkpoints"))
+}
+
+/// Parses a register of a stream. It counts as absent if it is empty, or if another framework uses its key.
+pub(crate) fn parse_for_stream<T: DeserializeOwned>(
+    registry: &Registry,
+    driver: &DriverRecord,
+    key: &str,
+) -> serde_json::Result<Option<T>> {
+    let Some(record) = registry.register(driver.name(), key) else { return Ok(None) };
+    let environment =
+        driver.spec.iter().flat_map(|spec| &spec.command).flat_map(|command| &command.environment);
+    let mut names = environment.flat_map(|all| &all.variables).map(|variable| variable.name());
+
+    match serde_json::from_slice(&record.value) {
+        Err(_) if record.value.is_empty() || !names.any(|name| name == JOB_VARIABLE) => Ok(None),
+        parsed => parsed,
+    }
 }
 
 /// Parses and redacts a value. Returns `None` if it is not JSON.

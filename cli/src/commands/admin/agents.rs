@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1::DrainState;
+use tepui_views::agents::AgentRow;
 
 use self::lifecycle::Action;
 use crate::api;
@@ -47,17 +48,27 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
     args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
 }
 
+async fn list_in_state(client: &Client, state: &str) -> anyhow::Result<Vec<AgentRow>> {
+    match api::list_agents_in_state(client, state).await {
+        Err(error) if api::is_withheld(&error) => Ok(Vec::new()),
+        rows => rows.with_context(|| format!("list the agents in the state {state}")),
+    }
+}
+
 async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
     let agents = client.get_agents().await.context("get the agents")?;
+    if args.client.output == output::Format::Json {
+        return output::render(args.client.output, &agents, String::new);
+    }
+
     let tasks = client.get_tasks().await.context("get the tasks")?.tasks;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for task in &tasks {
         *counts.entry(task.agent_id.as_ref().map_or("", |id| id.value())).or_default() += 1;
     }
 
-    // Older masters report neither state.
-    let disk_faults = api::list_agents_in_state(client, "disk_fault").await.unwrap_or_default();
-    let unreachable = api::list_agents_in_state(client, "unreachable").await.unwrap_or_default();
+    let disk_faults = list_in_state(client, "disk_fault").await?;
+    let unreachable = list_in_state(client, "unreachable").await?;
 
     output::render(args.client.output, &agents, || {
         let headings = ["ID", "ADDRESS", "STATE", "CPUS", "MEM", "DISK", "GPUS", "TASKS"];

@@ -130,9 +130,11 @@ pub(crate) async fn describe_problems(client: &Client, format: Format, object: &
     if format == Format::Json {
         return String::new();
     }
-    let cluster: Cluster =
-        api::read(client, &api::with_query(api::CLUSTER_PATH, object)).await.unwrap_or_default();
-    format!("\n{}", format_problems(&cluster.problems)).trim_end().to_owned()
+    match api::read::<Cluster>(client, &api::with_query(api::CLUSTER_PATH, object)).await {
+        Ok(cluster) => format!("\n{}", format_problems(&cluster.problems)).trim_end().to_owned(),
+        Err(error) if api::is_withheld(&error) => String::new(),
+        Err(error) => format!("\nProblems are unknown: {error:#}"),
+    }
 }
 
 /// Returns the first line of a report without problems. A master's state changes before its problem opens.
