@@ -10,11 +10,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tepui_sdk::MediaType;
 use tepui_sdk::leader_call::{CallError, LeaderCaller, Repeat};
-use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::operator::Client;
 use tepui_sdk::transport::{Answer, Request};
 use tepui_views::Page;
 use tepui_views::actions::{ACTIONS_PATH, ActionRequest};
 use tepui_views::agents::AgentRow;
+pub(crate) use tepui_workloads::api::{CLUSTER_PATH, with_query};
+use tepui_workloads::find_call_error;
 use tokio::time::Instant;
 
 use crate::args::ClientArgs;
@@ -24,7 +26,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LISTED_AGENTS: usize = 100_000;
 pub(crate) const MASTERS_TOO_OLD: &str =
     "the masters are too old for this; upgrade them (`tepui version` shows their builds)";
-pub(crate) const CLUSTER_PATH: &str = "/tepui/v1/view/cluster";
 
 pub(crate) async fn get<T: DeserializeOwned>(args: &ClientArgs, path: &str) -> anyhow::Result<T> {
     decode(&send(args.client()?.caller(), path, None, args.timeout).await?)
@@ -119,21 +120,12 @@ pub(crate) async fn list_agents_in_state(client: &Client, state: &str) -> anyhow
     Ok(rows)
 }
 
-/// Appends percent-encoded parameters to a path, omitting those with an empty value.
-pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
-    let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
-    // The host is a placeholder: only the path and query are used.
-    let url = reqwest::Url::parse_with_params(&format!("http://master{path}"), parameters);
-    url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default())).unwrap_or_default()
-}
-
 /// Returns the HTTP status with which a master rejected a request.
 pub(crate) fn rejection_status(error: &anyhow::Error) -> Option<u16> {
-    error.chain().find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
-        (Some(OperatorError::Call(CallError::Refused { status, .. })), _)
-        | (_, Some(CallError::Refused { status, .. })) => Some(*status),
+    match find_call_error(error)? {
+        CallError::Refused { status, .. } => Some(*status),
         _ => None,
-    })
+    }
 }
 
 /// Returns whether the masters are too old for a view, or hide it from the client. No other error may read as "empty".

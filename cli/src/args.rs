@@ -10,8 +10,9 @@ use tepui_proto::duration::{self, DurationError};
 use tepui_sdk::environment::MASTERS;
 use tepui_sdk::operator::Client;
 use tepui_sdk::{ClientConfig, ContextSelector};
+use tepui_workloads::Requester;
 
-use crate::output::Format;
+use crate::output::{self, Format};
 
 const DURATION_UNITS: &str = "ns, us, ms, s, secs, m, mins, h, hrs, d, days or weeks";
 
@@ -38,30 +39,11 @@ pub struct ClientArgs {
     /// The value of `masters` and what it resolved to, so that `tepui context use` cannot redirect a running command.
     #[arg(skip)]
     resolved: OnceLock<Box<(Option<String>, ClientConfig)>>,
-    /// The client of a resource route, which replaces the flags, the environment and the client file.
-    #[arg(skip)]
-    bound: Option<Box<Client>>,
 }
 
 impl ClientArgs {
-    /// Returns flags that stand for `client`.
-    pub(crate) fn bind(client: Client) -> Self {
-        Self {
-            masters: None,
-            context: None,
-            client_file: None,
-            timeout: client.deadline() - tokio::time::Instant::now(),
-            output: Format::Json,
-            resolved: OnceLock::new(),
-            bound: Some(Box::new(client)),
-        }
-    }
-
     /// Resolves the flags, the environment and the client file.
     pub(crate) fn config(&self) -> anyhow::Result<ClientConfig> {
-        if let Some(client) = &self.bound {
-            return Ok(client.caller().transport().config().clone());
-        }
         if let Some(resolved) = self.resolved.get().filter(|resolved| resolved.0 == self.masters) {
             return Ok(resolved.1.clone());
         }
@@ -82,20 +64,18 @@ impl ClientArgs {
 
     /// Returns the masters as a list. It is empty if [`Self::client`] fails.
     pub(crate) fn masters(&self) -> Vec<String> {
-        if let Some(client) = &self.bound {
-            return client.caller().detector().masters();
-        }
         self.config().map(|config| config.masters()).unwrap_or_default()
     }
 
     /// Creates a client that retries for up to `--timeout` to find a leader.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        if let Some(client) = &self.bound {
-            return Ok(Client::clone(client));
-        }
-
         let config = self.config()?;
         Ok(Client::with_config(config.masters(), &config)?.retry_timeout(self.timeout))
+    }
+
+    /// Like [`Self::client`], for the workload service.
+    pub(crate) fn requester(&self) -> anyhow::Result<Requester> {
+        Ok(output::to_requester(&self.client()?))
     }
 }
 
@@ -141,6 +121,10 @@ pub(crate) fn parse_bytes(text: &str) -> anyhow::Result<u64> {
 /// Like [`parse_bytes`], for a size in memory.
 pub(crate) fn parse_bytes_usize(text: &str) -> anyhow::Result<usize> {
     Ok(parse_bytes(text)?.try_into()?)
+}
+
+pub(crate) fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

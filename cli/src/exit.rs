@@ -9,8 +9,9 @@ use std::process::ExitCode;
 
 use tepui_proto::outcome::TaskOutcome;
 use tepui_sdk::leader_call::CallError;
-use tepui_sdk::operator::OperatorError;
 use tepui_sdk::scheduler::SubscriptionError;
+use tepui_workloads::find_call_error;
+use tepui_workloads::text::join_causes;
 use thiserror::Error;
 
 /// The command failed.
@@ -55,20 +56,6 @@ pub(crate) fn report(error: &anyhow::Error) {
     crate::output::print_status(&format!("error: {}", format_error(error)));
 }
 
-/// Formats an error and its causes without repeating any: many errors already include their cause in their message.
-pub(crate) fn join_causes(error: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.ends_with(&cause) {
-            text.push_str(": ");
-            text.push_str(&cause);
-        }
-    }
-    text
-}
-
 /// Adds the remedy for a missing leader or credentials.
 fn format_error(error: &anyhow::Error) -> String {
     let mut text = join_causes(error);
@@ -89,26 +76,18 @@ fn is_untrusted(error: &anyhow::Error) -> bool {
         return CallError::Unreachable(reason.clone()).is_untrusted();
     }
 
-    error.chain().any(|cause| match cause.downcast_ref() {
-        Some(OperatorError::Call(call)) => call.is_untrusted(),
-        _ => cause.downcast_ref().is_some_and(CallError::is_untrusted),
-    })
+    find_call_error(error).is_some_and(CallError::is_untrusted)
 }
 
 fn is_unauthenticated(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
-        (Some(OperatorError::Call(CallError::Refused { status, .. })), _)
-        | (_, Some(CallError::Refused { status, .. })) => *status == 401,
-        _ => cause.downcast_ref::<SubscriptionError>().is_some_and(|error| error.status == Some(401)),
-    })
+    let mut subscriptions = error.chain().filter_map(|cause| cause.downcast_ref::<SubscriptionError>());
+    matches!(find_call_error(error), Some(CallError::Refused { status: 401, .. }))
+        || subscriptions.any(|error| error.status == Some(401))
 }
 
 fn code(error: &anyhow::Error) -> u8 {
-    let is_unreachable = error.chain().any(|cause| {
-        cause.is::<NoLeader>()
-            || matches!(cause.downcast_ref(), Some(OperatorError::Call(CallError::Unreachable(_))))
-            || matches!(cause.downcast_ref(), Some(CallError::Unreachable(_)))
-    });
+    let is_unreachable = error.chain().any(|cause| cause.is::<NoLeader>())
+        || matches!(find_call_error(error), Some(CallError::Unreachable(_)));
     if is_unreachable { UNREACHABLE } else { FAILED }
 }
 
@@ -121,6 +100,7 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use anyhow::Context;
+    use tepui_sdk::operator::OperatorError;
     use tepui_sdk::scheduler::DriverError;
 
     use super::*;

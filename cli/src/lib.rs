@@ -1,17 +1,19 @@
-//! The `tepui` command line, as a library so that tests can build the same binary. The servers and API clients live in
-//! the other packages.
+//! The `tepui` command line, as a library so that tests can build the same binary. It parses flags and prints results.
+//! The servers, the API clients and the operations on workloads are in the other packages.
+//!
+//! Each module imports only those that are listed before it:
 //!
 //! ```text
-//! args, settings   command-line definition; environment and settings file
-//! help             the groups of `tepui --help`
-//! commands/        one module per command, grouped by task
-//! output/          table and JSON output
-//! cluster/, live   local clusters of child processes; a live view of a cluster
-//! demo/            the end-to-end demo
-//! jvm/             building the plugins of Spark and Flink, and submitting their drivers
-//! rest/            the resource routes of jobs and streams, which a master serves with the commands' functions
-//! resolve, fit     names and ID prefixes; checks of resource requests
-//! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
+//! build_info, memory_allocator   what the executable passes in
+//! output/, exit, logging/        tables, JSON and messages; exit codes; the log
+//! signals/, terminal             the process's surroundings
+//! args                           the flags that commands share
+//! api, resolve, watch            requests to the masters; names and ID prefixes; `--watch`
+//! agent_client, container        requests to an agent
+//! live, cluster/                 a live view of a cluster; local clusters of child processes
+//! commands/                      one module per command, grouped by task
+//! demo/                          the end-to-end demo
+//! program/                       the whole command line: definition, help, settings file and dispatch
 //! ```
 
 mod agent_client;
@@ -23,16 +25,11 @@ pub mod commands;
 mod container;
 pub mod demo;
 mod exit;
-mod files;
-mod fit;
 pub mod live;
 pub mod logging;
 pub mod output;
 mod program;
-mod refusal;
 mod resolve;
-mod rest;
-mod sandbox;
 pub(crate) mod signals;
 mod terminal;
 mod watch;

@@ -10,12 +10,11 @@ use std::sync::Arc;
 use anyhow::Context;
 use tepui_proto::text::{escape_control, truncate};
 use tepui_std_ext::log_queue;
+use tepui_workloads::text::redact_urls;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FmtContext;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, FormatEvent, FormatFields, Writer};
 use tracing_subscriber::{EnvFilter, Registry};
-
-use crate::output::sanitize::redact_urls;
 
 /// Default log filter of the servers.
 ///

@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tepui_checkpoints::local::CheckpointLimits;
+use tepui_http::gateway::Gateway;
 use tepui_proto::address;
 use tepui_proto::basic::Credentials;
 use tepui_proto::origin::Origin;
@@ -26,7 +27,6 @@ use tepui_scheduler_core::registry::FEATURE_LEVEL;
 pub use self::addresses::MasterAddress;
 use self::backup::BackupSchedule;
 use self::security::SecurityConfig;
-use crate::gateway::Gateway;
 use crate::layout::RAFT_DIR;
 use crate::secret::Secret;
 

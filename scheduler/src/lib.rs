@@ -7,7 +7,7 @@
 //! The layers, from the lowest. A module imports only those listed before it, which `tests/tidy` checks.
 //!
 //! ```text
-//! layout, priority, secret, gateway    file names, thread priority, the cluster secret, the hook for resource routes
+//! layout, priority, secret             file names, thread priority, the cluster secret
 //! acls, rate_limits, config, settings  the configuration, and what the core and the Raft store get of it
 //! replication/, security/              the applied state and this master's role; keys, certificates, the audit log
 //! artifacts/, checkpoints/             files that masters replicate outside the log
@@ -38,7 +38,6 @@ mod clock;
 mod config;
 mod copy_check;
 mod dns;
-mod gateway;
 mod http;
 mod layout;
 mod monitor;
@@ -63,7 +62,6 @@ pub use config::security::SecurityConfig;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
-pub use gateway::{Gateway, GatewayRequest, GatewayResponse};
 pub use http::route_paths;
 pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;

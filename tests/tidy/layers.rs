@@ -7,11 +7,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 const STREAMING_DIR: &str = "framework-sdk/streaming/src";
-const LAYERED_CRATES: &[&str] = &["agent/src", STREAMING_DIR, "scheduler/src"];
+const LAYERED_CRATES: &[&str] =
+    &["agent/src", "cli/src", "framework-sdk/workloads/src", STREAMING_DIR, "scheduler/src"];
 /// The list of layers must end within this many lines.
 const FIRST_SCREEN_LINES: usize = 40;
 /// Ways to reach a module without naming it in a path.
 const HIDDEN_IMPORTS: [&str; 5] = ["#[path", "include!(", "use crate as ", "use super as ", "extern crate "];
+/// Includes the output of a build script, which is no module of the crate.
+const GENERATED_INCLUDE: &str = "include!(concat!(env!(\"OUT_DIR\")";
 
 /// Adds methods to the types of a job. Lower layers could call them without an import.
 const STORAGE_METHODS_FILE: &str = "storage/job_locations.rs";
@@ -176,6 +179,7 @@ fn check_purity(file: &str, text: &str, storage_methods: &[&str]) -> Vec<String>
 }
 
 fn find_banned(code: &str, patterns: impl IntoIterator<Item = String>) -> Vec<String> {
+    let code = code.replace(GENERATED_INCLUDE, "");
     let found = patterns.into_iter().filter(|pattern| code.contains(pattern));
     found.map(|pattern| format!("`{pattern}` is not allowed in this layer")).collect()
 }

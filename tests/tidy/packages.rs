@@ -88,6 +88,12 @@ fn packages_depend_only_on_what_they_may() {
         assert_never(client, &servers);
         assert_never(client, &["tepui-http"]);
     }
+    for manifest in ["framework-sdk/workloads/Cargo.toml", "framework-sdk/gateway/Cargo.toml"] {
+        assert_never(manifest, &servers);
+        assert_never(manifest, &["clap"]);
+    }
+    assert_never("framework-sdk/workloads/Cargo.toml", &["axum", "tracing"]);
+    assert_never("cli/Cargo.toml", &["axum", "hyper"]);
 }
 
 /// Returns every package that `cargo build -p PACKAGE` compiles, each with its features.

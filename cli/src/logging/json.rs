@@ -4,13 +4,13 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 use tepui_proto::text::{escape_control, truncate};
+use tepui_workloads::text::redact_urls;
 use tracing::Event;
 use tracing::field::{Field, Visit};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::MAX_FIELDS_BYTES;
-use crate::output::sanitize::redact_urls;
 
 pub(super) fn write_event(mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
     let mut fields = JsonFields(Map::new());

@@ -1,6 +1,5 @@
 //! Command output: table or JSON rendering, status messages, and formatting of sizes and durations.
 
-pub(crate) mod capture;
 mod json;
 pub(crate) mod resources;
 pub(crate) mod sanitize;
@@ -10,8 +9,11 @@ pub(crate) mod task;
 use std::io::{self, IsTerminal, Write};
 
 use serde::Serialize;
-
 pub use table::Table;
+use tepui_sdk::operator::Client;
+pub(crate) use tepui_workloads::text::quantity;
+use tepui_workloads::text::{escape_lines, redact_urls};
+use tepui_workloads::{Notices, Requester};
 
 /// Value of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -73,18 +75,32 @@ pub fn print_text(text: &str) -> anyhow::Result<()> {
 
 /// Prints a status message to standard error, without control characters and URL passwords.
 pub(crate) fn print_status(text: &str) {
-    let text = sanitize::escape_lines(&sanitize::redact_urls(text));
-    if capture::CAPTURE.try_with(|capture| capture.add(&text)).is_err() {
-        // Earlier log lines come first.
-        tepui_std_ext::log_queue::flush();
-        // A failure to write to standard error cannot be reported.
-        let _ = writeln!(io::stderr(), "{text}");
+    let text = escape_lines(&redact_urls(text));
+
+    // Earlier log lines come first.
+    tepui_std_ext::log_queue::flush();
+    // A failure to write to standard error cannot be reported.
+    let _ = writeln!(io::stderr(), "{text}");
+}
+
+pub(crate) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_status(&format!("warning: {warning}"));
     }
+}
+
+/// Returns notices that are printed as they arise.
+pub(crate) fn notices() -> Notices {
+    Notices::forward_to(print_status)
+}
+
+pub(crate) fn to_requester(client: &Client) -> Requester {
+    Requester { client: client.clone(), notices: notices() }
 }
 
 /// Like [`print_status`], but through the log's queue, so that it never blocks.
 pub(crate) fn queue_status(text: &str) {
-    tepui_std_ext::log_queue::print_stderr(&sanitize::escape_lines(&sanitize::redact_urls(text)));
+    tepui_std_ext::log_queue::print_stderr(&escape_lines(&redact_urls(text)));
 }
 
 /// Returns whether `NO_COLOR` is set (no-color.org).
@@ -95,12 +111,6 @@ pub(crate) fn no_color() -> bool {
 /// Returns whether standard output may be colored.
 pub(crate) fn is_colored() -> bool {
     io::stdout().is_terminal() && !no_color()
-}
-
-/// Formats a number with at most three decimals and no trailing zeros.
-pub(crate) fn quantity(value: f64) -> String {
-    let text = format!("{value:.3}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// Formats an amount of MiB as MiB, GiB or TiB.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tepui_proto::resources::{Amount, Resources};
+use tepui_proto::resources::Resources;
 use tepui_sdk::v1;
 
 use crate::output::{megabytes, quantity};
@@ -45,26 +45,6 @@ fn amount(name: &str, value: f64) -> String {
         "mem" | "disk" => megabytes(value),
         _ => quantity(value),
     }
-}
-
-/// Formats one scalar in the syntax of flags: `cpus:2`, `mem:4GiB`. Sizes are not rounded.
-pub(crate) fn format_scalar(name: &str, value: f64) -> String {
-    match name {
-        "mem" | "disk" if value >= 1024.0 && value % 256.0 == 0.0 => {
-            format!("{name}:{}GiB", quantity(value / 1024.0))
-        }
-        "mem" | "disk" => format!("{name}:{}MiB", quantity(value)),
-        _ => format!("{name}:{}", quantity(value)),
-    }
-}
-
-/// Formats resources in the syntax of flags, without their roles.
-pub(crate) fn format_resources(resources: &Resources) -> String {
-    let entries = resources.iter().map(|(identity, amount)| match amount {
-        Amount::Scalar(value) => format_scalar(identity.name(), value.to_f64()),
-        other => format!("{}:{other}", identity.name()),
-    });
-    entries.collect::<Vec<_>>().join(";")
 }
 
 /// Returns the non-revocable resources. Revocable ones oversubscribe the same capacity and would count it twice.

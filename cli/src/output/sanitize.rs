@@ -1,26 +1,9 @@
-//! Sanitizing of output that may quote other users, so that it cannot control a terminal or reveal a URL's password.
+//! Sanitizing of output that may quote other users, so that it cannot control a terminal.
 
-use tepui_proto::redact::redact_text;
-use tepui_proto::text::escape_control;
+use tepui_workloads::text::escape_lines;
 
 /// The escape sequences that tables use, without the leading ESC.
 const TABLE_STYLES: [&str; 5] = ["[0m", "[1m", "[31m", "[32m", "[33m"];
-
-/// Redacts URLs only, because hints such as "pass --credentials FILE" must stay readable.
-pub(crate) fn redact_urls(text: &str) -> String {
-    let words = text.split_inclusive(char::is_whitespace);
-    words.map(|word| if word.contains("://") { redact_text(word) } else { word.into() }).collect()
-}
-
-/// Escapes control characters other than line breaks and tabs.
-pub(super) fn escape_lines(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for part in text.replace("\r\n", "\n").split_inclusive(['\n', '\t']) {
-        let (content, separator) = part.split_at(part.trim_end_matches(['\n', '\t']).len());
-        escaped.extend([&*escape_control(content), separator]);
-    }
-    escaped
-}
 
 /// Like [`escape_lines`], but keeps the colors of tables.
 pub(super) fn escape_styled(text: &str) -> String {
@@ -57,10 +40,5 @@ mod tests {
         let mut table = Table::new(["NAME"], "");
         table.row(["a\nb\x1b[2J".to_owned()]);
         assert_eq!(table.render().lines().nth(1), Some(r"a\nb\u{1b}[2J"));
-    }
-
-    #[test]
-    fn messages_lose_url_passwords_and_keep_hints() {
-        assert_eq!(redact_urls("ftp://u:p@h: use --secret X"), "ftp://u:[redacted]@h: use --secret X");
     }
 }

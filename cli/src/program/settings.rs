@@ -1,7 +1,7 @@
 //! Settings resolution. In order of precedence: the command line, the environment, the settings file, the default.
 //!
-//! Extends the flags declared in `definition.rs` and `commands/` with an underscore alias, an environment variable (for the
-//! servers' flags) and the value from the settings file.
+//! Extends the flags of `definition.rs` and `commands/` with an underscore alias, an environment variable (for
+//! the servers' flags) and the value from the settings file.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

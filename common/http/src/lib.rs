@@ -10,6 +10,7 @@ pub mod doctor;
 mod error;
 pub mod events;
 pub mod files;
+pub mod gateway;
 pub mod gzip;
 pub mod host;
 pub mod join;

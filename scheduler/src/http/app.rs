@@ -3,10 +3,10 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use tepui_http::gateway::Gateway;
 use tokio::sync::{Semaphore, watch};
 
 use crate::config::{Authentication, Limits};
-use crate::gateway::Gateway;
 use crate::http::middleware::forward::Forwarder;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;

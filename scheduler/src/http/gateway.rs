@@ -5,9 +5,9 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use tepui_http::HttpError;
+use tepui_http::gateway::{GatewayRequest, GatewayResponse};
 use tepui_scheduler_core::authorization::Verdict;
 
-use crate::gateway::{GatewayRequest, GatewayResponse};
 use crate::http::App;
 use crate::http::access::{self, Caller};
 use crate::http::middleware::admission::read_body;

@@ -11,9 +11,9 @@ use tepui_scheduler::security::messages::{
 };
 use tepui_std_ext::duration::DurationStyle;
 
-use super::security::{check_new_file, print_warnings, to_millis, write_client_file};
+use super::security::{check_new_file, print_warnings, write_client_file};
 use crate::api::{get, post};
-use crate::args::{ClientArgs, parse_duration};
+use crate::args::{ClientArgs, parse_duration, to_millis};
 use crate::output::{self, Table};
 
 /// Flags of `tepui token`.

@@ -9,12 +9,13 @@ use tepui_http::auth::{UserInfo, WHOAMI_PATH};
 use tepui_proto::resources::{Reservation, ReservationKind, Resources};
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
+use tepui_workloads::fit;
+use tepui_workloads::text::format_resources;
 
 use crate::args::ClientArgs;
-use crate::output::resources::format_resources;
 use crate::output::{self, Format, Table};
 use crate::watch::WatchFlag;
-use crate::{api, fit, resolve};
+use crate::{api, resolve};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -11,10 +11,10 @@ use tepui_proto::size;
 use tepui_sdk::operator::Client;
 use tepui_views::actions::{self, ACTIONS_PATH, ActionRequest};
 use tepui_views::{Quantities, Verbatim};
+use tepui_workloads::text::format_scalar;
 
 use crate::api;
 use crate::args::ClientArgs;
-use crate::output::resources::format_scalar;
 use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
 

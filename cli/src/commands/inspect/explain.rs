@@ -10,9 +10,9 @@ use tepui_proto::v1::value::Scalar;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_std_ext::duration::format_duration_ms;
+use tepui_workloads::drivers;
 
 use crate::args::ClientArgs;
-use crate::commands::work::drivers::{self, web_ui};
 use crate::output::{self, Table, quantity};
 
 /// Flags of `tepui explain`.
@@ -39,7 +39,8 @@ pub async fn run(args: ExplainArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let explained = explain(&client, &args.framework).await.context("explain the framework's offers")?;
     let id = explained.framework_id.as_ref().map_or("", |id| id.value());
-    let link = web_ui::web_ui_urls_or_warn(&client).await.remove(id).map(|url| format!("\n\nweb UI: {url}"));
+    let mut urls = drivers::web_ui_urls_or_warn(&output::to_requester(&client)).await;
+    let link = urls.remove(id).map(|url| format!("\n\nweb UI: {url}"));
     output::print(args.client.output, &explained, || render(&explained) + &link.unwrap_or_default())?;
     Ok(ExitCode::SUCCESS)
 }

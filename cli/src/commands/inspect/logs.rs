@@ -11,11 +11,12 @@ use anyhow::Context;
 use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
+use tepui_workloads::WorkloadError;
+use tepui_workloads::sandbox::{SandboxFile, SandboxId};
 
 use crate::args::ClientArgs;
 use crate::output::print_status;
 use crate::resolve::{find_framework, find_task, resolve_task_id};
-use crate::sandbox::{SandboxFile, SandboxId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of file polls per poll of the task's state.
@@ -79,7 +80,7 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     if let Some(bytes) = args.tail
         && let Err(error) = file.skip_to_last(bytes).await
     {
-        return Err(file.explain(error).await.context("read the sandbox"));
+        return Err(file.explain(error).await).context("read the sandbox");
     }
 
     let mut polls = 0;
@@ -96,11 +97,13 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
                     print_status(&format!("waiting for the agent: {}", error.root_cause()));
                 }
             }
-            Err(error) => return Err(file.explain(error).await.context("read the sandbox")),
+            Err(error) => return Err(file.explain(error).await).context("read the sandbox"),
         }
 
-        if !args.follow || termination.is_some() {
-            file.report_if_missing(&sandbox.task_id);
+        if (!args.follow || termination.is_some())
+            && let Some(message) = file.describe_if_missing(&sandbox.task_id)
+        {
+            print_status(&message);
         }
         if !args.follow {
             return Ok(ExitCode::SUCCESS);
@@ -143,12 +146,12 @@ pub(crate) fn termination_message(task: &v1::Task) -> Option<String> {
     })
 }
 
-fn is_transient(error: &anyhow::Error) -> bool {
-    !matches!(error.downcast_ref(), Some(CallError::Refused { status: 400..500, .. }))
+fn is_transient(error: &WorkloadError) -> bool {
+    !matches!(error.call_error(), Some(CallError::Refused { status: 400..500, .. }))
 }
 
 /// Copies the new data to standard output. The inner error is a read error, the outer one a write error.
-async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
+async fn copy(file: &mut SandboxFile) -> io::Result<Result<(), WorkloadError>> {
     loop {
         let data = match file.read().await {
             Ok(data) if !data.is_empty() => data,

@@ -9,10 +9,10 @@ use tepui_sdk::operator::Client;
 use tepui_std_ext::duration::DurationStyle;
 use tepui_views::queue::{Demand, DemandReason};
 use tepui_views::{Page, Stamped, Verbatim};
+use tepui_workloads::text::format_scalar;
 
 use crate::api;
 use crate::args::ClientArgs;
-use crate::output::resources::format_scalar;
 use crate::output::{self, Table};
 use crate::watch::WatchFlag;
 

@@ -8,9 +8,9 @@ use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 use tepui_sdk::v1::master::response::GetState;
+use tepui_workloads::drivers;
 
 use crate::args::ClientArgs;
-use crate::commands::work::drivers;
 use crate::output;
 use crate::output::resources::{ScalarTotals, non_revocable};
 

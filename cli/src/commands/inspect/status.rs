@@ -68,7 +68,7 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
     let is_healthy = report.as_ref().is_ok_and(|report| report.cluster.view.problems.is_empty());
     let (mut text, mut report) = match report {
         Ok(report) => {
-            let has_warnings = drivers.as_ref().is_ok_and(|list| !list.driver_warnings.is_empty());
+            let has_warnings = drivers.as_ref().is_ok_and(|table| !table.list.driver_warnings.is_empty());
             (format_report(&report.cluster.view, &report.overview.view, has_warnings), json!(report))
         }
         Err(_) if drivers.is_err() => return drivers.map(|_| String::new()),
@@ -78,12 +78,12 @@ async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
         }
     };
 
-    if let Ok(list) = &drivers {
-        if let (Value::Object(report), Value::Object(list)) = (&mut report, json!(list)) {
+    if let Ok(table) = &drivers {
+        if let (Value::Object(report), Value::Object(list)) = (&mut report, json!(table.list)) {
             report.extend(list);
         }
-        if !list.drivers.is_empty() {
-            text += &format!("\nDrivers:\n{}", drivers::render_overview(list));
+        if !table.list.drivers.is_empty() {
+            text += &format!("\nDrivers:\n{}", drivers::render_overview(table));
         }
     }
     let text = output::render(format, &report, || text)?;

@@ -9,14 +9,13 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 use tepui_views::tasks::Task;
 use tepui_views::{Detail, Verbatim};
+use tepui_workloads::text::format_resources;
 
 use super::status::format_problems;
-use crate::api;
 use crate::args::ClientArgs;
-use crate::output::resources::format_resources;
 use crate::output::task::{agent_id, format_health, framework_id, task_id};
 use crate::output::{self, Table, format_fields};
-use crate::resolve;
+use crate::{api, resolve};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TaskArgs {

@@ -236,7 +236,7 @@ async fn serve(
     let mut config = build_config(args)?;
     let secret = read_secret(args.secret_file.as_deref())?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
-    config.gateway = Some(std::sync::Arc::new(crate::rest::RestGateway::start()?));
+    config.gateway = Some(std::sync::Arc::new(tepui_gateway::RestGateway::start()?));
 
     let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
     let mut server = Server::start(config.clone()).await.context("start the master")?;
@@ -245,7 +245,7 @@ async fn serve(
     }
 
     loop {
-        match Box::pin(run_server(server, args, secret.as_deref(), &mut signals)).await {
+        match Box::pin(run_server(server, args, secret.as_deref(), &mut signals, reread)).await {
             // The next start rejoins, which must not depend on a service manager.
             Err(ServerError::RolledBack(_)) => {}
             result => return result.map(|()| ExitCode::SUCCESS).context("run the master"),
@@ -267,6 +267,7 @@ async fn run_server(
     args: &MasterArgs,
     secret: Option<&str>,
     signals: &mut ServerSignals,
+    reread: RereadFlags<MasterArgs>,
 ) -> Result<(), ServerError> {
     let reloader = server.reloader();
     let reload_until_terminated = async {

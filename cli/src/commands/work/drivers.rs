@@ -1,22 +1,16 @@
 //! `tepui drivers`: lists the supervised drivers, or shows one with its launches and registers.
 
 pub mod kill;
-mod reports;
 pub mod restart;
 pub mod wait;
-pub(crate) mod web_ui;
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use anyhow::Context;
-use serde::Serialize;
 use tepui_proto::failure::Failure;
-use tepui_proto::legacy_text;
-use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
+use tepui_sdk::tepui::operator::{Attempt, Driver};
 use tepui_std_ext::duration::format_duration_ms;
+use tepui_workloads::drivers::{self, DriverList, describe, framework_id, state_name};
 
 use crate::args::ClientArgs;
 use crate::output::task::HostNames;
@@ -38,19 +32,9 @@ pub struct DriversArgs {
     client: ClientArgs,
 }
 
-#[derive(Serialize)]
-pub(crate) struct DriverList {
-    pub(crate) drivers: Vec<Driver>,
-    /// By framework ID.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    web_ui_urls: BTreeMap<String, String>,
-    /// Of running drivers, by name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) driver_warnings: BTreeMap<String, Vec<String>>,
-    /// The last run of the named driver, if it failed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    failure: Option<Failure>,
-    #[serde(skip)]
+/// The drivers with the names of their hosts, which only tables show.
+pub(crate) struct DriverTable {
+    pub(crate) list: DriverList,
     hosts: HostNames,
 }
 
@@ -66,7 +50,8 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<String> {
-    let list = fetch(client, name, format).await?;
+    let table = fetch(client, name, format).await?;
+    let list = &table.list;
     let problems = match name {
         Some(name) => {
             crate::commands::inspect::status::describe_problems(
@@ -79,12 +64,12 @@ pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) 
         None => String::new(),
     };
 
-    output::render(format, &list, || {
-        let mut text = render_overview(&list);
+    output::render(format, list, || {
+        let mut text = render_overview(&table);
         if let Some(name) = name {
             if let Some(failure) = &list.failure {
                 text += &format!("\nGeneration {} failed.\n", failure.generation);
-                text += &reports::format_failure(name, failure);
+                text += &format_failure(name, failure);
             }
             text.extend(list.drivers.iter().map(render_detail));
         }
@@ -92,91 +77,28 @@ pub(crate) async fn render(client: &Client, name: Option<&str>, format: Format) 
     })
 }
 
-pub(crate) async fn fetch(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<DriverList> {
-    let drivers = client.get_drivers(name).await.context("get the drivers")?;
-    if let Some(name) = name {
-        anyhow::ensure!(
-            !drivers.is_empty(),
-            "driver {name:?} not found; for a job, use `tepui job status NAME`"
-        );
-    }
-
-    let mut web_ui_urls = BTreeMap::new();
-    if drivers.iter().any(|driver| driver.state() == DriverState::DriverRunning) {
-        web_ui_urls = web_ui::web_ui_urls_or_warn(client).await;
-        web_ui_urls.retain(|id, _| drivers.iter().any(|driver| framework_id(driver) == id));
-    }
-
-    let mut driver_warnings = BTreeMap::new();
-    for driver in drivers.iter().filter(|driver| driver.state() == DriverState::DriverRunning) {
-        let warnings = Box::pin(reports::read_warnings(client, driver)).await.unwrap_or_default();
-        if let Some(spec) = &driver.spec
-            && !warnings.is_empty()
-        {
-            driver_warnings.insert(spec.name().to_owned(), warnings);
-        }
-    }
-
-    let mut failure = None;
-    if name.is_some()
-        && let [driver] = &drivers[..]
-        && let Some(spec) = &driver.spec
-        && let Some(run) = reports::find_last_ended_run(driver)
-    {
-        failure = Box::pin(reports::read_failure(client, spec, run)).await;
-    }
-
-    let shows_hosts = format == Format::Table && drivers.iter().any(|driver| driver.agent_id.is_some());
+pub(crate) async fn fetch(
+    client: &Client,
+    name: Option<&str>,
+    format: Format,
+) -> anyhow::Result<DriverTable> {
+    let list = drivers::list(&output::to_requester(client), name).await?;
+    let shows_hosts = format == Format::Table && list.drivers.iter().any(|driver| driver.agent_id.is_some());
     let hosts = if shows_hosts { HostNames::fetch(client).await } else { HostNames::default() };
-    Ok(DriverList { drivers, web_ui_urls, driver_warnings, failure, hosts })
+    Ok(DriverTable { list, hosts })
 }
 
-/// Returns a driver's state without the `DRIVER_` prefix.
-pub(crate) fn state_name(driver: &Driver) -> &'static str {
-    let name = driver.state().as_str_name();
-    name.strip_prefix("DRIVER_").unwrap_or(name)
+/// Formats a failure as labeled lines, with the command that prints the run's log.
+fn format_failure(name: &str, failure: &Failure) -> String {
+    let stream = if failure.in_stdout { "" } else { " --stderr" };
+    output::format_fields(&[
+        ("cause", failure.error.clone().unwrap_or_default()),
+        ("fix", failure.advice.unwrap_or_default().to_owned()),
+        ("log", format!("tepui logs {name} --generation {}{stream}", failure.generation)),
+    ])
 }
 
-/// Returns whether a driver is in a terminal state, in which the masters no longer launch it.
-pub(crate) fn is_terminal(driver: &Driver) -> bool {
-    use DriverState::{DriverFailed, DriverFinished, DriverKilled};
-    matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled)
-}
-
-/// Returns the ID under which a driver subscribes.
-pub(crate) fn framework_id(driver: &Driver) -> &str {
-    driver.framework_id.as_ref().map_or("", |id| id.value())
-}
-
-/// Describes what a driver is waiting for, or else how its last run ended.
-pub(crate) fn describe(driver: &Driver) -> Option<String> {
-    let next = driver.next_launch_in_ms.map(|ms| match driver.state() {
-        DriverState::DriverQueued | DriverState::DriverUnreachable => {
-            format!(
-                "next launch in {}, when the previous generation's lease has expired",
-                format_duration_ms(ms)
-            )
-        }
-        _ => format!("next launch in {}", format_duration_ms(ms)),
-    });
-    next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).filter(|note| !note.is_empty())
-}
-
-/// Describes the resources that a queued driver is waiting for, unless its launch is denied.
-fn queued_reason(driver: &Driver) -> Option<String> {
-    let spec = driver.spec.as_ref()?;
-    if driver.state() != DriverState::DriverQueued {
-        return None;
-    }
-    if driver.launch_denied.unwrap_or_else(|| legacy_text::is_launch_denial(driver.message())) {
-        return None;
-    }
-
-    let resources = Resources::from_proto(&spec.resources).ok()?;
-    Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
-}
-
-pub(crate) fn render_overview(list: &DriverList) -> String {
+pub(crate) fn render_overview(DriverTable { list, hosts }: &DriverTable) -> String {
     let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "HOST", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
     for driver in &list.drivers {
@@ -187,7 +109,7 @@ pub(crate) fn render_overview(list: &DriverList) -> String {
             state_name(driver).to_owned(),
             driver.generation().to_string(),
             driver.restarts().to_string(),
-            driver.agent_id.as_ref().map(|id| list.hosts.get(id.value())).unwrap_or_default(),
+            driver.agent_id.as_ref().map(|id| hosts.get(id.value())).unwrap_or_default(),
             driver.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             note,
         ]);

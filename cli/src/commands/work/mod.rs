@@ -9,4 +9,3 @@ pub mod spark;
 pub mod stream;
 pub mod submit;
 pub mod volume;
-mod workload_file;

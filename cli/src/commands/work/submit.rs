@@ -5,23 +5,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_proto::final_exit;
 use tepui_proto::resources::Resources;
-use tepui_sdk::leader_call::CallError;
-use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
-use tepui_streaming::submit::{
-    apply_defaults, driver_spec, ensure_resumable, is_stream, list_identity_changes,
-};
+use tepui_streaming::submit::{apply_defaults, driver_spec, ensure_resumable};
+use tepui_workloads::drivers::{self, DriverSettings, IfActive, Submitted};
+use tepui_workloads::{files, streams};
 
-use super::stream::savepoint;
+use super::run;
 use super::stream::submit::submit_file;
-use super::{drivers, run};
-use crate::args::{ClientArgs, parse_duration};
+use crate::args::{ClientArgs, parse_duration, to_millis};
 use crate::commands::access::secret::SecretFlags;
-use crate::{files, fit, output};
+use crate::output::{self, Format};
 
 /// The demo submits while its cluster is still coming up.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +59,7 @@ pub struct SubmitArgs {
 }
 
 /// Flags that `tepui submit` and `tepui stream submit` share.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct SubmitFlags {
     /// Validate the stream against a sample of its input and print its delivery guarantee, without submitting it.
     /// For a command, check only the flags and files.
@@ -161,92 +158,52 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         return Box::pin(submit_file(path, &args.flags, &args.client)).await;
     }
 
-    let local_files = files::parse_all(&args.flags.file)?;
+    let local_files = files::parse_all(&args.flags.file, &output::notices())?;
     let mut spec = command_spec(&args)?;
     if args.flags.check {
         output::print_status(&format!("checked the flags of driver {}; nothing was submitted", spec.name()));
         return Ok(ExitCode::SUCCESS);
     }
 
-    let client = args.client.client()?;
-    apply_defaults(&client, &mut spec).await?;
-    ensure_resumable(&client, &spec).await?;
-    spec.command.get_or_insert_default().uris = files::upload(&client, &local_files).await?;
+    let requester = args.client.requester()?;
+    apply_defaults(&requester.client, &mut spec).await?;
+    ensure_resumable(&requester.client, &spec).await?;
+    spec.command.get_or_insert_default().uris = files::upload(&requester, &local_files).await?;
 
     if let Some(dir) = &args.flags.savepoint {
-        savepoint::take(&client, spec.name(), dir).await?;
+        streams::take_savepoint(&requester, spec.name(), dir).await?;
     }
-    send(&client, spec, args.flags.replace, args.client.output).await
-}
-
-/// Submits a driver or, with `replace`, updates an active one of the same name, and prints the result.
-pub(crate) async fn send(
-    client: &Client,
-    spec: DriverSpec,
-    replace: bool,
-    format: output::Format,
-) -> anyhow::Result<ExitCode> {
-    deliver(client, spec, replace, Some(format)).await?;
+    let submitted = drivers::submit(&requester, &spec, to_if_active(args.flags.replace)).await?;
+    print_submitted(spec.name(), &submitted, Some(args.client.output))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Like [`send`], but without a `format` it leaves standard output to the caller. Returns the time of the submission,
-/// unless it was an update.
-pub(crate) async fn deliver(
-    client: &Client,
-    spec: DriverSpec,
-    replace: bool,
-    format: Option<output::Format>,
-) -> anyhow::Result<Option<u64>> {
-    let resources = Resources::from_proto(&spec.resources)?;
-    let role = spec.role.clone();
-    let check_fit =
-        || fit::warn_if_unplaceable(client, "the driver", &resources, role.as_deref().unwrap_or("*"), &[]);
-
-    if replace && let Some(previous) = find_active(client, spec.name()).await? {
-        // A stream got these warnings when it was prepared.
-        if !is_stream(&spec) {
-            for warning in list_identity_changes(&previous, &spec) {
-                output::print_status(&format!("warning: {warning}"));
-            }
-        }
-
-        let name = spec.name().to_owned();
-        client.update_driver(spec, None).await.context("update the driver")?;
-        let result = serde_json::json!({"name": name, "created": false});
-        let message = format!("driver {name} is restarting with the new specification");
-        output::confirm(format.unwrap_or(output::Format::Table), &result, &message)?;
-        check_fit().await;
-        return Ok(None);
-    }
-
-    let name = spec.name().to_owned();
-    let response = match client.submit_driver(spec).await {
-        Err(error @ OperatorError::Call(CallError::Refused { status: 409, .. }))
-            if matches!(find_active(client, &name).await, Ok(Some(_))) =>
-        {
-            anyhow::bail!("submit the driver: {error}; add --replace, or use another name")
-        }
-        response => response.context("submit the driver")?,
-    };
-
-    let verb = if response.created() { "submitted" } else { "was already submitted" };
-    let message = format!("driver {} {verb}", response.name());
-    match format {
-        Some(format) => output::print(format, &response, || message)?,
-        None => output::print_status(&message),
-    }
-    check_fit().await;
-    Ok(response.submitted_at_ms)
+/// Returns what `--replace` stands for.
+pub(super) fn to_if_active(replace: bool) -> IfActive {
+    if replace { IfActive::Restart } else { IfActive::Refuse }
 }
 
-async fn find_active(client: &Client, name: &str) -> anyhow::Result<Option<Box<DriverSpec>>> {
-    let mut known = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    Ok(known
-        .pop()
-        .filter(|driver| !drivers::is_terminal(driver))
-        .and_then(|driver| driver.spec)
-        .map(Box::new))
+/// Prints the result of a submission. Without a `format`, it leaves standard output to the caller.
+pub(super) fn print_submitted(
+    name: &str,
+    submitted: &Submitted,
+    format: Option<Format>,
+) -> anyhow::Result<()> {
+    if let Some(receipt) = &submitted.receipt {
+        let verb = if receipt.created() { "submitted" } else { "was already submitted" };
+        let message = format!("driver {name} {verb}");
+        match format {
+            Some(format) => output::print(format, receipt, || message)?,
+            None => output::print_status(&message),
+        }
+    } else {
+        let result = serde_json::json!({"name": name, "created": false});
+        let message = format!("driver {name} is restarting with the new specification");
+        output::confirm(format.unwrap_or(Format::Table), &result, &message)?;
+    }
+
+    output::print_warnings(&submitted.warnings);
+    Ok(())
 }
 
 /// Submits a validated job, whose paths must be absolute, to the masters at `host:port`.
@@ -274,7 +231,7 @@ fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
         retain_registers: args.retain_registers.then_some(true),
         ..DriverSpec::default()
     };
-    args.flags.apply(&mut spec)?;
+    args.flags.to_settings().apply(&mut spec)?;
     Ok(spec)
 }
 
@@ -300,35 +257,21 @@ impl SubmitArgs {
 }
 
 impl SubmitFlags {
-    /// Overrides the driver specification with the flags.
-    pub(super) fn apply(&self, spec: &mut DriverSpec) -> anyhow::Result<()> {
-        let milliseconds = |duration: Option<Duration>| {
-            duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-        };
-        if let Some(resources) = &self.resources {
-            spec.resources = fit::parse_request(resources).context("parse --resources")?.to_proto();
+    pub(super) fn to_settings(&self) -> DriverSettings {
+        let policy = self.policy.or(self.supervise.then_some(Policy::OnFailure));
+        DriverSettings {
+            resources: self.resources.clone(),
+            lease_ms: self.lease.map(to_millis),
+            final_exits: self.final_exit.clone(),
+            supervise: Supervise {
+                policy: policy.map(Policy::to_proto),
+                max_restarts: self.max_restarts,
+                within_ms: self.within.map(to_millis),
+                backoff_initial_ms: self.backoff.map(to_millis),
+                backoff_max_ms: self.backoff_max.map(to_millis),
+                healthy_after_ms: None,
+            },
         }
-        spec.lease_ms = milliseconds(self.lease).or(spec.lease_ms);
-
-        if !self.final_exit.is_empty() {
-            // A stream's own codes come first. Any others are from its previous submission.
-            let label = final_exit::label(&self.final_exit);
-            let earlier: Vec<_> = spec.labels.extract_if(.., |other| other.key == label.key).collect();
-            spec.labels.extend(earlier.into_iter().next());
-            spec.labels.push(label);
-        }
-
-        let policy = self.policy.or(self.supervise.then_some(Policy::OnFailure)).map(Policy::to_proto);
-        let defaults = spec.supervise.take().unwrap_or_default();
-        spec.supervise = Some(Supervise {
-            policy: policy.or(defaults.policy),
-            max_restarts: self.max_restarts.or(defaults.max_restarts),
-            within_ms: milliseconds(self.within).or(defaults.within_ms),
-            backoff_initial_ms: milliseconds(self.backoff).or(defaults.backoff_initial_ms),
-            backoff_max_ms: milliseconds(self.backoff_max).or(defaults.backoff_max_ms),
-            healthy_after_ms: defaults.healthy_after_ms,
-        });
-        Ok(())
     }
 }
 
@@ -364,7 +307,7 @@ mod tests {
             "sleep 1",
         ]);
         assert_eq!((more.name(), more.lease_ms, more.supervise.unwrap().policy), ("n", Some(5_000), None));
-        assert_eq!(more.labels, [final_exit::label(&[2, 65])]);
+        assert_eq!(more.labels, [tepui_proto::final_exit::label(&[2, 65])]);
         let success = ["tepui", "submit", "--final-exit", "0", "--", "true"].map(Into::into);
         assert!(crate::program::settings::parse(success).is_err(), "exit code 0 is not a failure");
     }

@@ -83,7 +83,7 @@ pub struct JobClient {
     owner: Option<String>,
     role: String,
     name: String,
-    reporter: fn(&str),
+    reporter: Arc<dyn Fn(&str) + Send + Sync>,
     /// Absent if the driver had none when it was selected.
     framework_id: Option<String>,
     /// When the driver was last seen running. Clones share it.
@@ -147,8 +147,8 @@ impl JobClient {
 
     /// Sends messages for the user, such as why a command waits, to `reporter` instead of the log.
     #[must_use]
-    pub fn with_reporter(self, reporter: fn(&str)) -> Self {
-        Self { reporter, ..self }
+    pub fn with_reporter(self, reporter: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { reporter: Arc::new(reporter), ..self }
     }
 
     /// Returns whether the driver was handed over by another owner, after whom it is still named.
@@ -293,7 +293,7 @@ impl JobClient {
             owner,
             role,
             name,
-            reporter: log_warning,
+            reporter: Arc::new(log_warning),
             framework_id: None,
             running_at,
         })

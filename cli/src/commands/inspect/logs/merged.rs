@@ -7,10 +7,10 @@ use anyhow::Context;
 use futures::StreamExt;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
+use tepui_workloads::sandbox::{SandboxFile, SandboxId};
 
 use super::termination_message;
 use crate::output::{print_status, print_text};
-use crate::sandbox::{SandboxFile, SandboxId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of files read concurrently with `--follow`. Without it, tasks are printed one after another.
@@ -134,8 +134,11 @@ impl TaskLog {
 
     /// Prints the buffered complete lines, or the whole buffer if `all` is set, which also reports a missing file.
     pub(crate) fn print_lines(&mut self, task_id: &str, all: bool) -> anyhow::Result<()> {
-        if all && !self.terminated {
-            self.file.report_if_missing(task_id);
+        if all
+            && !self.terminated
+            && let Some(message) = self.file.describe_if_missing(task_id)
+        {
+            print_status(&message);
         }
 
         let length = match self.line.iter().rposition(|byte| *byte == b'\n') {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use crate::args::{ClientArgs, parse_duration};
+use crate::args::{ClientArgs, parse_duration, to_millis};
 use crate::output;
 
 /// Flags of `tepui restart-driver`.
@@ -28,10 +28,9 @@ pub struct RestartDriverArgs {
 /// # Errors
 /// Fails if no leading master responds, or the driver does not exist or is in a terminal state.
 pub async fn run(args: RestartDriverArgs) -> anyhow::Result<ExitCode> {
-    let grace_ms = args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
     args.client
         .client()?
-        .restart_driver(&args.name, grace_ms)
+        .restart_driver(&args.name, args.grace.map(to_millis))
         .await
         .with_context(|| format!("restart the driver {}", args.name))?;
 

@@ -5,9 +5,10 @@
 use anyhow::{Context, ensure};
 use tepui_proto::ids;
 use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_workloads::applications::engine_of;
 
 use super::plan::DriverSettings;
-use crate::commands::work::jvm::{DriverArgs, engine_of};
+use crate::commands::work::jvm::DriverArgs;
 use crate::commands::work::spark::placement::{find_refusal, to_role};
 use crate::output::print_status;
 

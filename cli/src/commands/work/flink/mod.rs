@@ -15,7 +15,6 @@
 //! ```
 
 mod identity;
-mod job;
 mod manage;
 mod plan;
 mod program;

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use tepui_sdk::artifacts::LocalFile;
 
 use super::script::{self, Statement};
 use super::uploads::Uploads;
-use crate::files::LocalFile;
 
 const JOB_JAR: &str = "tepui-flink-job.jar";
 /// Marks a jar that the agents or the image have, as on Kubernetes.

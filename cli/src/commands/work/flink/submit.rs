@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::json;
+use tepui_sdk::artifacts::LocalFile;
 use tepui_sdk::tepui::operator::supervise::Policy;
+use tepui_workloads::applications::{JobRecord, RunState, SUBMISSION_LABEL};
+use tepui_workloads::drivers;
 
 use super::identity;
-use super::job::{JobRecord, RunState, SUBMISSION_LABEL};
 use super::manage::MAX_TASK_MANAGERS;
 use super::plan::{FAILED_EXIT_CODE, LaunchPlan, PlanRequest, find_conf_dir};
 use super::program::{Program, ProgramFlags};
@@ -17,11 +19,9 @@ use super::run_flags::RunFlags;
 use super::script::Statement;
 use super::settings::{parse_location, parse_setting};
 use super::uploads::Uploads;
-use crate::commands::work::drivers;
 use crate::commands::work::jvm::hadoop::{self, HadoopConfig};
 use crate::commands::work::jvm::image::PullPolicy;
 use crate::commands::work::jvm::{DriverArgs, Installation, Submission, add_variable};
-use crate::files::LocalFile;
 use crate::output;
 
 const PLAN_FILE: &str = "tepui-flink.json";

@@ -10,10 +10,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
-use tepui_sdk::artifacts::check_names;
+use tepui_sdk::artifacts::{LocalFile, check_names};
 use zip::write::SimpleFileOptions;
-
-use crate::files::LocalFile;
 
 /// Stands for the JobManager's sandbox in the settings of Python, as in `ProgramRunner.java`.
 const SANDBOX: &str = "{sandbox}";

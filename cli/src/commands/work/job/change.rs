@@ -5,18 +5,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use serde::Serialize;
 use serde_json::json;
 use tepui_jobs_core::spec::{JobKind, MAX_BATCH_COUNT};
-use tepui_jobs_core::{Applied, Command};
+use tepui_jobs_core::{Applied, Command, JobStatus};
+use tepui_workloads::WorkloadFile;
+use tepui_workloads::jobs::{self, IfExists, JobHandle, JobOutcome, JobScope, WaitGoal};
 
-use super::submission::{self, IfExists, Submitted};
-use super::target::{DriverArgs, JobHandle};
-use super::uploads::UploadFlags;
-use super::wait::{self, WaitGoal};
-use super::{dependents, file, secrets, stream};
+use super::flags::{DriverArgs, IfExistsFlag, UploadFlags};
+use super::{file, stream, wait};
 use crate::args::parse_duration;
 use crate::commands::work::volume::confirm_purge;
-use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -32,23 +31,49 @@ pub(crate) struct ChangeArgs {
     pub(super) driver: DriverArgs,
 }
 
+/// The output with `--output json`.
+#[derive(Serialize)]
+struct ChangeReport<'a> {
+    name: &'a str,
+    role: &'a str,
+    version: u64,
+    run: Option<u64>,
+    changed: bool,
+    attached: bool,
+    #[serde(flatten)]
+    awaited: Option<WaitReport>,
+}
+
+#[derive(Serialize)]
+struct WaitReport {
+    succeeded: bool,
+    exit_code: Option<u32>,
+    status: Option<Box<JobStatus>>,
+}
+
 impl ChangeArgs {
     pub(super) async fn run_file(
         &self,
         path: &Path,
-        if_exists: IfExists,
+        if_exists: IfExistsFlag,
         flags: &UploadFlags,
     ) -> anyhow::Result<()> {
-        let file = WorkloadFile::read(path)?;
+        let file = WorkloadFile::read(path, output::notices())?;
         if file.is_stream() {
-            anyhow::ensure!(if_exists == IfExists::Update, "--if-exists attach does not apply to a stream");
+            anyhow::ensure!(
+                if_exists == IfExistsFlag::Update,
+                "--if-exists attach does not apply to a stream"
+            );
             return Box::pin(stream::change::run(&file.parse_stream()?, flags, self)).await;
         }
 
         let mut file = file::parse(&file, flags)?;
-        let Submitted { job, applied, attached } =
-            Box::pin(submission::submit(&self.driver, &mut file, if_exists, &generate_key())).await?;
-        self.report(&job, &Command::Run { spec: Box::new(file.spec) }, applied, attached).await
+        let if_exists = if if_exists == IfExistsFlag::Attach { IfExists::Attach } else { IfExists::Update };
+        let scope = self.driver.to_scope()?;
+        let outcome =
+            Box::pin(jobs::submit(&scope, &mut file, Some(&self.driver.client), if_exists, &generate_key()))
+                .await?;
+        self.report(&Command::Run { spec: Box::new(file.spec) }, outcome).await
     }
 
     pub(super) async fn stop(
@@ -58,7 +83,8 @@ impl ChangeArgs {
         purge: bool,
         is_confirmed: bool,
     ) -> anyhow::Result<()> {
-        if stream::select::is_selected(&self.driver, name, only_streams).await? {
+        let scope = self.driver.to_scope()?;
+        if jobs::means_stream(&scope, name, only_streams).await? {
             anyhow::ensure!(
                 !purge,
                 "--purge does not apply to a stream, so {name} was not stopped; stop it, then use `tepui stream purge`"
@@ -66,60 +92,53 @@ impl ChangeArgs {
             return Box::pin(stream::change::stop(name, self)).await;
         }
 
-        let job = self.driver.find_job(name).await?;
+        let job = scope.find_job(name).await?;
         if purge && !is_confirmed {
-            Box::pin(confirm_purge(&self.driver.client.client()?, &job)).await?;
+            Box::pin(confirm_purge(scope.client(), &job)).await?;
         }
-        self.apply(&job, &Command::Stop { name: name.to_owned(), purge }).await
+        self.apply(&scope, job, &Command::Stop { name: name.to_owned(), purge }).await
     }
 
     /// Sends a command that streams do not have.
     pub(super) async fn change(&self, name: &str, command: Command) -> anyhow::Result<()> {
-        stream::select::ensure_not_selected(&self.driver, name).await?;
-        let job = self.driver.find_job(name).await?;
-        if matches!(command, Command::Restart { .. } | Command::Rollback { .. }) {
-            Box::pin(secrets::check_stored(&self.driver.client, &job, &command)).await?;
-        }
-        self.apply(&job, &command).await
+        let scope = self.driver.to_scope()?;
+        jobs::ensure_not_stream(&scope, name).await?;
+        let job = scope.find_job(name).await?;
+        self.apply(&scope, job, &command).await
     }
 
-    async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {
-        let applied =
-            Box::pin(dependents::apply_and_warn(&self.driver.client, job, command, &generate_key())).await?;
-        self.report(job, command, applied, false).await
+    async fn apply(&self, scope: &JobScope, job: JobHandle, command: &Command) -> anyhow::Result<()> {
+        let outcome = Box::pin(jobs::change(&scope.requester, job, command, &generate_key())).await?;
+        self.report(command, outcome).await
     }
 
     /// Prints a committed change, and waits for its result if the flags say so.
-    async fn report(
-        &self,
-        job: &JobHandle,
-        command: &Command,
-        applied: Applied,
-        attached: bool,
-    ) -> anyhow::Result<()> {
+    async fn report(&self, command: &Command, outcome: JobOutcome) -> anyhow::Result<()> {
+        let JobOutcome { job, applied, attached, warnings } = outcome;
+        output::print_warnings(&warnings);
+
         let name = &job.name;
         let format = self.driver.client.output;
         let text = match attached {
             true => format!("job {name}: exists as version {}, and was left as it is", applied.version),
             false => format!("job {name}: {}", describe_change(command, applied)),
         };
-        let mut result = json!({
-            "name": name, "role": job.driver.role(), "version": applied.version, "run": applied.run,
-            "changed": applied.changed, "attached": attached,
-        });
+        let Applied { version, run, changed } = applied;
+        let mut result =
+            ChangeReport { name, role: job.driver.role(), version, run, changed, attached, awaited: None };
         let is_scheduled = matches!(command, Command::Run { spec } if spec.schedule.is_some());
         if !self.wait || is_scheduled {
             if self.wait {
                 print_status("--wait does not wait for scheduled runs");
             }
-            output::print(format, &result, || text)?;
+            output::print(format, &json!(result), || text)?;
 
             let is_rollout = match command {
                 Command::Run { spec } => spec.kind == JobKind::Service && applied.version > 1 && !attached,
                 _ => matches!(command, Command::Rollback { .. } | Command::Restart { .. }),
             };
-            if is_rollout {
-                Box::pin(wait::warn_if_blocked(job)).await;
+            if is_rollout && let Some(reason) = Box::pin(jobs::explain_if_blocked(&job)).await {
+                print_status(&format!("warning: the update waits: {reason}"));
             }
             return Ok(());
         }
@@ -132,17 +151,17 @@ impl ChangeArgs {
             (_, None) => WaitGoal::Version(applied.version),
         };
         let outcome =
-            tokio::time::timeout(self.wait_timeout.unwrap_or(Duration::MAX), wait::wait(job, goal)).await;
+            tokio::time::timeout(self.wait_timeout.unwrap_or(Duration::MAX), wait::wait(&job, goal)).await;
         let outcome = outcome.map_err(|_| {
             anyhow!("--wait-timeout expired; job {name} continues, see `tepui job status {name}`")
         })??;
 
-        result["succeeded"] = outcome.succeeded.into();
-        result["exit_code"] = outcome.status.as_ref().and_then(|status| goal.find_exit_code(status)).into();
-        result["status"] = json!(outcome.status);
+        let exit_code = outcome.status.as_ref().and_then(|status| goal.find_exit_code(status));
+        result.awaited = Some(WaitReport { succeeded: outcome.succeeded, exit_code, status: outcome.status });
         let text = format!("job {name}: {}", outcome.message);
-        let printed =
-            output::print(format, &result, || if outcome.succeeded { text.clone() } else { String::new() });
+        let printed = output::print(format, &json!(result), || {
+            if outcome.succeeded { text.clone() } else { String::new() }
+        });
         // A closed pipe must not hide the job's failure.
         anyhow::ensure!(outcome.succeeded, text);
         printed

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tepui_sdk::operator::Client;
+use tepui_workloads::sandbox::{ListedTask, SandboxFile};
 
 use crate::commands::inspect::logs::merged::TaskLog;
-use crate::sandbox::{SandboxFile, SandboxId};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_READS: usize = 16;
@@ -23,11 +23,6 @@ pub(super) struct LogFileFlags {
     /// Start this many bytes before the current end of each file.
     #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
     tail: Option<u64>,
-}
-
-pub(crate) struct ListedTask {
-    pub(crate) sandbox: SandboxId,
-    pub(crate) is_active: bool,
 }
 
 /// The open files of tasks, which are identified and ordered by `K`.

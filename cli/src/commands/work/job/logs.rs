@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_jobs_core::JobStatus;
+use tepui_workloads::jobs::{self, TaskKey, TaskSelector, has_ended, report_ended_driver};
+use tepui_workloads::sandbox::ListedTask;
 
-use super::log_merger::{ListedTask, LogFileFlags, LogMerger, POLL_INTERVAL};
-use super::status::report_ended_driver;
+use super::flags::DriverArgs;
+use super::log_merger::{LogFileFlags, LogMerger, POLL_INTERVAL};
 use super::stream;
-use super::target::DriverArgs;
-use super::tasks::{TaskKey, TaskSelector, has_ended};
 use crate::output::{Format, print_status};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -35,24 +35,25 @@ pub(crate) struct JobLogsArgs {
 
 pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
     anyhow::ensure!(args.driver.client.output == Format::Table, "logs are plain text; remove --output");
-    let client = args.driver.client.client()?;
-    if stream::select::is_selected(&args.driver, &args.name, args.stream).await? {
+    let scope = args.driver.to_scope()?;
+    let client = scope.client();
+    if jobs::means_stream(&scope, &args.name, args.stream).await? {
         anyhow::ensure!(args.index.is_none(), stream::NO_INDEXES);
-        return Box::pin(stream::logs::run(&client, args)).await;
+        return Box::pin(stream::logs::run(client, args)).await;
     }
 
-    let job = args.driver.find_job(&args.name).await?;
+    let job = scope.find_job(&args.name).await?;
     let status = job.get_status(args.index).await?;
-    report_ended_driver(&status);
+    report_ended_driver(&scope.requester.notices, &status);
     let framework_id = job.driver.framework_id().await?.unwrap_or_default();
     let selector = TaskSelector { name: &args.name, framework_id: &framework_id, index: args.index };
-    let mut tasks = selector.list_all(&client, Some(&status)).await?;
+    let mut tasks = selector.list_all(client, Some(&status)).await?;
     let skipped = if args.all { BTreeSet::new() } else { find_superseded(&tasks, &status) };
     let indexes: BTreeSet<u32> =
         tasks.keys().filter(|key| !skipped.contains(*key)).map(|key| key.index).collect();
     args.report_missing(indexes.len(), &status);
 
-    let mut merger = LogMerger::new(&client, args.files, skipped);
+    let mut merger = LogMerger::new(client, args.files, skipped);
     let mut is_last = !args.follow || has_ended(&status);
     loop {
         merger.print(&tasks, is_last).await?;
@@ -62,7 +63,7 @@ pub(super) async fn run(args: &JobLogsArgs) -> anyhow::Result<()> {
 
         tokio::time::sleep(POLL_INTERVAL).await;
         let status = job.find_status(args.index).await?;
-        tasks = selector.list_all(&client, status.as_deref()).await?;
+        tasks = selector.list_all(client, status.as_deref()).await?;
         is_last = status.as_deref().is_none_or(has_ended);
     }
 }

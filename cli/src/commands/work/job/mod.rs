@@ -2,20 +2,13 @@
 //! handle streams, in `stream/`.
 
 mod change;
-pub(crate) mod dependents;
-mod directory;
-pub(crate) mod file;
+mod file;
+pub(super) mod flags;
 mod log_merger;
 mod logs;
-mod secrets;
 mod status;
 mod stream;
-pub(crate) mod submission;
-mod support;
-pub(crate) mod target;
-pub(crate) mod tasks;
-mod uploads;
-pub(crate) mod wait;
+mod wait;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -23,11 +16,7 @@ use std::process::ExitCode;
 use tepui_jobs_core::Command;
 
 use self::change::ChangeArgs;
-pub(crate) use self::directory::JobDirectory;
-pub(crate) use self::log_merger::ListedTask;
-use self::submission::IfExists;
-use self::target::DriverArgs;
-use self::uploads::UploadFlags;
+use self::flags::{DriverArgs, IfExistsFlag, UploadFlags};
 use crate::output::Format;
 
 /// Flags of `tepui job`.
@@ -50,7 +39,7 @@ enum JobCommand {
         file: PathBuf,
         /// What to do if a job has this name. With `attach`, a script that is repeated submits its job once.
         #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
-        if_exists: IfExists,
+        if_exists: IfExistsFlag,
         #[command(flatten)]
         uploads: UploadFlags,
         #[command(flatten)]

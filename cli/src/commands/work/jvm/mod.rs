@@ -27,10 +27,9 @@ pub(crate) mod text_file;
 
 use std::path::PathBuf;
 
-pub(crate) use crate::commands::work::drivers::web_ui::web_ui_url;
 pub(crate) use installation::{Engine, Installation};
 pub(crate) use jdk::Jdk;
-pub(crate) use submission::{DriverArgs, Submission, add_variable, engine_of};
+pub(crate) use submission::{DriverArgs, Submission, add_variable};
 
 /// Reads a path from an environment variable. An empty value counts as unset.
 fn path_from_env(name: &str) -> Option<PathBuf> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tepui_sdk::tepui::operator::Supervise;
 
-use crate::args::parse_duration;
+use crate::args::{parse_duration, to_millis};
 use crate::commands::work::submit::Policy;
 
 const DEFAULT_MAX_RESTARTS: u32 = 10;
@@ -51,10 +51,6 @@ struct AttemptLimit {
 struct RestartBudget {
     max_restarts: u32,
     window: Duration,
-}
-
-pub(super) fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl RestartFlags {

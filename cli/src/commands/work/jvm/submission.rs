@@ -2,32 +2,29 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use tepui_proto::failure::ENGINE_LABEL;
 use tepui_proto::{final_exit, ids, transient_exit};
-use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Call, DriverSpec, call};
-use tepui_sdk::v1::{self, command_info::Uri};
+use tepui_sdk::artifacts::LocalFile;
+use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_sdk::v1;
+use tepui_sdk::v1::command_info::Uri;
+use tepui_workloads::applications::{self, engine_of};
+use tepui_workloads::{drivers, files, fit};
 
 use super::Installation;
 use super::image::ImageFlags;
-use super::restarts::{RestartFlags, to_millis};
-use crate::args::{ClientArgs, parse_duration};
+use super::restarts::RestartFlags;
+use crate::args::{ClientArgs, parse_duration, to_millis};
 use crate::commands::access::secret::SecretFlags;
-use crate::commands::work::submit;
-use crate::commands::work::{drivers, run};
-use crate::files::{self, LocalFile};
+use crate::commands::work::drivers::wait::wait_for_submission;
+use crate::commands::work::{run, submit};
 use crate::output::print_status;
 
 const SPARK: &str = "spark";
 const VERSION_LABEL: &str = "tepui.engine.version";
-/// The level that adds exclusive leases and the deletion of registers. Older masters would ignore the former.
-const MIN_FEATURE_LEVEL: u32 = 6;
-/// The level that adds the container of a driver. Older masters would run the driver on the host.
-const IMAGE_FEATURE_LEVEL: u32 = 10;
-const FEATURE_LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A JVM cannot start and renew a shorter lease.
 const MIN_LEASE: Duration = Duration::from_secs(1);
 /// The code with which `LeaseKeeper.java` halts a driver that has no lease.
@@ -104,11 +101,6 @@ pub(crate) struct Submission {
     pub(crate) final_exits: Vec<u8>,
 }
 
-/// Returns the name of the engine whose command submitted a driver.
-pub(crate) fn engine_of(spec: &DriverSpec) -> Option<&str> {
-    spec.labels.iter().find(|label| label.key() == ENGINE_LABEL).map(v1::Label::value)
-}
-
 impl DriverArgs {
     /// Returns `--name`, or else a valid name derived from `default_name`.
     pub(crate) fn driver_name(&self, default_name: &str) -> String {
@@ -149,14 +141,10 @@ impl DriverArgs {
         let mut local = named.chain(flagged).collect::<Result<Vec<_>, _>>()?;
         local.push(LocalFile::new(installation.build_plugin().await?)?);
 
-        let client = self.client.client()?;
-        self.wait_for_feature_level(&client).await?;
-        tepui_streaming::submit::apply_defaults(&client, &mut spec).await?;
+        let requester = self.client.requester()?;
+        applications::admit(&requester.client, &mut spec, submit::to_if_active(self.replace)).await?;
         if let (None, Some(role)) = (&self.role, &spec.role) {
             add_variable(spec.command.get_or_insert_default(), "TEPUI_DRIVER_ROLE", role.clone());
-        }
-        if self.replace {
-            ensure_same_engine(&client, &spec).await?;
         }
 
         let engine = self.engine_uri.clone().map(|uri| Uri {
@@ -165,7 +153,7 @@ impl DriverArgs {
             cache: Some(true),
             ..Uri::default()
         });
-        let uploaded = files::upload(&client, &local).await?;
+        let uploaded = files::upload(&requester, &local).await?;
         let command = spec.command.get_or_insert_default();
         command.uris = engine.into_iter().chain(submission.uris).chain(uploaded).collect();
         command.uris.iter_mut().for_each(super::hadoop::mark_for_extraction);
@@ -180,7 +168,9 @@ impl DriverArgs {
         let name = spec.name().to_owned();
         let is_spark = engine_of(&spec) == Some(SPARK);
         let format = if self.wait { None } else { Some(self.client.output) };
-        let submitted_at_ms = submit::deliver(&self.client.client()?, spec, self.replace, format).await?;
+        let submitted =
+            drivers::submit(&self.client.requester()?, &spec, submit::to_if_active(self.replace)).await?;
+        submit::print_submitted(&name, &submitted, format)?;
 
         if let Some(note) = self.restarts.describe_default(is_spark, self.wait) {
             print_status(note);
@@ -188,8 +178,8 @@ impl DriverArgs {
         if !self.wait {
             return Ok(ExitCode::SUCCESS);
         }
-        Box::pin(drivers::wait::wait_for_submission(&self.client, &name, submitted_at_ms, self.max_wait))
-            .await
+        let submitted_at_ms = submitted.receipt.and_then(|receipt| receipt.submitted_at_ms);
+        Box::pin(wait_for_submission(&self.client, &name, submitted_at_ms, self.max_wait)).await
     }
 
     /// Validates the flags and builds the specification, except for its URIs.
@@ -243,7 +233,7 @@ impl DriverArgs {
         }
 
         let derived = format!("cpus:{};mem:{}", submission.cpus, submission.mem_mib);
-        let resources = crate::fit::parse_request(self.resources.as_ref().unwrap_or(&derived));
+        let resources = fit::parse_request(self.resources.as_ref().unwrap_or(&derived));
 
         let label =
             |key: &str, value: &str| v1::Label { key: Some(key.to_owned()), value: Some(value.to_owned()) };
@@ -268,45 +258,12 @@ impl DriverArgs {
             ..DriverSpec::default()
         })
     }
-
-    /// Waits because a new cluster raises its feature level only after the leader has heard from all masters.
-    async fn wait_for_feature_level(&self, client: &Client) -> anyhow::Result<()> {
-        let call = Call { r#type: Some(call::Type::GetRaft as i32), ..Call::default() };
-        let needed = if self.image.name.is_some() { IMAGE_FEATURE_LEVEL } else { MIN_FEATURE_LEVEL };
-        let start = Instant::now();
-        loop {
-            let response = client.tepui(&call).await.context("get the cluster's feature level")?;
-            let level = response.get_raft.unwrap_or_default().cluster_feature_level();
-            if level >= needed {
-                return Ok(());
-            }
-            anyhow::ensure!(
-                start.elapsed() < self.client.timeout,
-                "the cluster has feature level {level}, but this driver needs {needed}; upgrade and start all \
-                 masters, and check them with `tepui raft status`"
-            );
-            tokio::time::sleep(FEATURE_LEVEL_POLL_INTERVAL).await;
-        }
-    }
 }
 
 pub(crate) fn add_variable(command: &mut v1::CommandInfo, name: &str, value: String) {
     let variable =
         v1::environment::Variable { name: Some(name.to_owned()), value: Some(value), ..Default::default() };
     command.environment.get_or_insert_default().variables.push(variable);
-}
-
-/// A replacement inherits tasks and registers, which another kind of driver cannot interpret.
-async fn ensure_same_engine(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
-    let name = spec.name();
-    let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    let active =
-        known.iter().find(|driver| !drivers::is_terminal(driver)).and_then(|driver| driver.spec.as_ref());
-    anyhow::ensure!(
-        active.is_none_or(|active| engine_of(active) == engine_of(spec)),
-        "driver {name} does not run this engine; use another --name, or end it with `tepui kill-driver`"
-    );
-    Ok(())
 }
 
 /// Rewrites JSON as ASCII. The JVM decodes its environment with the locale's charset, which is often not UTF-8.

@@ -23,6 +23,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use runner::Runner;
+use spec::TaskSpec;
 use tepui_proto::size;
 use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::master_detector::MasterDetector;
@@ -30,12 +32,10 @@ use tepui_sdk::scheduler::Driver;
 use tepui_sdk::v1::framework_info::capability;
 use tepui_sdk::{artifacts, v1};
 use tepui_streaming::submit::find_defaults;
+use tepui_workloads::files;
 
 use crate::args::ClientArgs;
 use crate::commands::access::secret::SecretFlags;
-use crate::files;
-use runner::Runner;
-use spec::TaskSpec;
 pub(crate) use spec::{base_name, command};
 
 /// Far longer than a leader change takes. If `tepui run` is killed, its task keeps running for this long.
@@ -120,7 +120,8 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     request.user = args.user.clone().or(defaults.user).unwrap_or(request.user);
     request.role = args.role.clone().or(defaults.role).unwrap_or(request.role);
     if !args.file.is_empty() {
-        request.command.uris = artifacts::upload(&client, &files::parse_all(&args.file)?).await?;
+        request.command.uris =
+            artifacts::upload(&client, &files::parse_all(&args.file, &crate::output::notices())?).await?;
     }
 
     // The labels keep the files on the masters, however long the task waits for an offer.

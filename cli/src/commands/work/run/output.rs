@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_sdk::leader_call::{CallError, LeaderCaller};
+use tepui_workloads::sandbox::{SandboxFile, SandboxId};
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::output::print_status;
-use crate::sandbox::{SandboxFile, SandboxId};
 
 /// How long to retry an unresponsive agent for the remaining output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ impl OutputRelay {
             let (out, err) = match (out, err) {
                 (Ok(out), Ok(err)) => (out, err),
                 (Err(error), Err(_))
-                    if matches!(error.downcast_ref(), Some(CallError::Refused { status: 401 | 403, .. })) =>
+                    if matches!(error.call_error(), Some(CallError::Refused { status: 401 | 403, .. })) =>
                 {
                     print_status(&format!("warning: the task's output is not shown: {error:#}"));
                     self.is_denied = true;
@@ -87,7 +87,7 @@ pub(super) enum CopyResult {
     Unresponsive,
 }
 
-fn data_or_empty(read: anyhow::Result<Bytes>) -> Bytes {
+fn data_or_empty(read: tepui_workloads::Result<Bytes>) -> Bytes {
     read.unwrap_or_else(|error| {
         debug!(error = format!("{error:#}"), "failed to read the task's output");
         Bytes::new()

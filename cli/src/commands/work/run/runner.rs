@@ -7,6 +7,8 @@ use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::scheduler::{CallFailed, Event, Events, Handle, Outcome, describe_preemption};
 use tepui_sdk::v1;
 use tepui_sdk::v1::scheduler::call::Type;
+use tepui_workloads::fit;
+use tepui_workloads::sandbox::SandboxId;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::container::port_mappings;
@@ -17,7 +19,6 @@ use super::spec::TaskSpec;
 use crate::agent_client::AgentClient;
 use crate::exit::{INTERRUPTED, NoLeader};
 use crate::output::print_status;
-use crate::sandbox::SandboxId;
 use crate::signals::interrupted;
 
 const COPY_INTERVAL: Duration = Duration::from_millis(100);
@@ -142,8 +143,8 @@ impl Runner {
 
         if !self.is_quiet {
             let client = tepui_sdk::operator::Client::with(self.masters.clone());
-            crate::fit::warn_if_unplaceable(&client, "the task", &self.spec.resources, &self.spec.role, &[])
-                .await;
+            let warning = fit::check(&client, "the task", &self.spec.resources, &self.spec.role).await;
+            crate::output::print_warnings(warning.as_slice());
         }
     }
 

@@ -4,6 +4,7 @@ use anyhow::Context;
 use tepui_proto::resources::{Millis, Resources};
 use tepui_sdk::scheduler::{Demand, TaskTraits, Workload};
 use tepui_sdk::v1;
+use tepui_workloads::fit;
 
 use super::container::port_mappings;
 use super::{RunArgs, allocation};
@@ -26,7 +27,7 @@ pub(super) struct TaskSpec {
 impl TaskSpec {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         let mut resources = match &args.resources {
-            Some(text) => crate::fit::parse_request(text).context("parse --resources")?,
+            Some(text) => fit::parse_request(text).context("parse --resources")?,
             None => Resources::from_scalars([
                 ("cpus", parse_amount("--cpus", args.cpus)?),
                 ("mem", parse_amount("--mem", args.mem)?),

@@ -2,10 +2,13 @@
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Parser;
+use futures::future::LocalBoxFuture;
 use tepui_jobs::job_file::SparkApplication;
 use tepui_jobs_core::spec::{FetchUri, JobKind, JobSpec, MAX_SPEC_BYTES, TaskTemplate};
 use tepui_proto::child_driver;
-use tepui_sdk::tepui::operator::{Call, DriverSpec, call};
+use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_workloads::jobs::SparkInstaller;
+use tepui_workloads::{WorkloadError, applications};
 
 use super::submit::{self, SubmitArgs};
 use crate::args::ClientArgs;
@@ -17,8 +20,19 @@ struct CommandLine {
     args: SubmitArgs,
 }
 
+impl SparkInstaller for ClientArgs {
+    fn install<'a>(
+        &'a self,
+        job: &'a mut JobSpec,
+        application: &'a SparkApplication,
+        role: &'a str,
+    ) -> LocalBoxFuture<'a, Result<(), WorkloadError>> {
+        Box::pin(async move { Ok(Box::pin(install_application(job, application, role, self)).await?) })
+    }
+}
+
 /// Uploads an application with the plugin, and makes it the command of a job in `role`.
-pub(crate) async fn install_application(
+async fn install_application(
     job: &mut JobSpec,
     application: &SparkApplication,
     role: &str,
@@ -47,9 +61,7 @@ pub(crate) async fn install_application(
 }
 
 async fn check_feature_level(client: &ClientArgs) -> anyhow::Result<()> {
-    let call = Call { r#type: Some(call::Type::GetRaft as i32), ..Call::default() };
-    let response = client.client()?.tepui(&call).await.context("get the cluster's feature level")?;
-    let level = response.get_raft.unwrap_or_default().cluster_feature_level();
+    let level = applications::fetch_feature_level(&client.client()?).await?;
     ensure!(
         level >= child_driver::FEATURE_LEVEL,
         "the cluster has feature level {level}, but a Spark job needs {}; upgrade and start all masters",

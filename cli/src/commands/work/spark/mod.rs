@@ -14,7 +14,6 @@ mod uploads;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub(crate) use self::job::install_application;
 use crate::commands::work::jvm::{Engine, Installation};
 use crate::output;
 

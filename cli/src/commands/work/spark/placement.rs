@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use tepui_http::auth::{CAN_I_PATH, Permission};
 use tepui_sdk::v1;
 
@@ -62,6 +63,17 @@ pub(super) fn strip_selector(key: &str) -> Option<&str> {
     NODE_SELECTORS.iter().find_map(|prefix| key.strip_prefix(prefix))
 }
 
+/// The response of `/flags`.
+#[derive(Default, Deserialize)]
+struct MasterFlags {
+    flags: RoleFlags,
+}
+
+#[derive(Default, Deserialize)]
+struct RoleFlags {
+    roles: Option<String>,
+}
+
 /// Returns why this client cannot use a role.
 ///
 /// Masters that do not respond are an error, so that the role does not depend on chance.
@@ -77,8 +89,8 @@ pub(crate) async fn find_refusal(client: &ClientArgs, role: &str) -> anyhow::Res
     }
 
     // A submitter may not read the flags. Without them, the masters reject a role that is not listed.
-    let flags: Value = api::get(client, "/flags").await.unwrap_or_default();
-    let listed = flags["flags"]["roles"].as_str().unwrap_or_default();
+    let MasterFlags { flags } = api::get(client, "/flags").await.unwrap_or_default();
+    let listed = flags.roles.unwrap_or_default();
     let is_listed = listed.is_empty() || listed.split(',').any(|name| name == role);
     Ok((!is_listed).then(|| format!("the masters' --roles does not list {role}")))
 }

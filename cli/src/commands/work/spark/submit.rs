@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_sdk::tepui::operator::{Driver, DriverSpec};
-use tepui_sdk::v1::{self, command_info::Uri};
+use tepui_sdk::v1;
+use tepui_sdk::v1::command_info::Uri;
+use tepui_workloads::drivers;
 
 use super::HomeArgs;
 use super::host::{HADOOP_USER, PYTHON, SubmittingHost};
@@ -18,7 +20,6 @@ use super::options::{MergedSettings, SparkOptions};
 use super::placement::ClusterFacts;
 use super::properties::Properties;
 use super::uploads::{ARCHIVES, Uploads};
-use crate::commands::work::drivers;
 use crate::commands::work::jvm::image::PullPolicy;
 use crate::commands::work::jvm::{DriverArgs, Installation, Submission, add_variable, hadoop};
 use crate::output;

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, ensure};
 use reqwest::Url;
+use tepui_sdk::artifacts::LocalFile;
 
 use super::properties::Properties;
 use crate::commands::work::jvm::text_file;
-use crate::files::LocalFile;
 
 const SANDBOX: &str = "/proc/self/cwd";
 pub(super) const ARCHIVES: &str = "spark.archives";

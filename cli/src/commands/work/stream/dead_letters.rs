@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_std_ext::text::format_count;
 use tepui_streaming::checkpoint::DeadLetterFiles;
+use tepui_workloads::streams::find_job;
 
-use super::savepoint::find_job;
 use crate::args::ClientArgs;
 use crate::output::{self, print_status};
 

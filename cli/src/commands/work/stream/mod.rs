@@ -1,7 +1,6 @@
 //! `tepui stream`: subcommands that create, run, inspect and manage streaming jobs. `process.rs` has the entry points
 //! of a job's driver and executors.
 
-pub(crate) mod control;
 mod dead_letters;
 mod dismiss;
 mod init;
@@ -12,13 +11,11 @@ mod realign;
 mod reset_watermark;
 mod run;
 mod run_view;
-pub(crate) mod savepoint;
+mod savepoint;
 mod scale;
 pub(crate) mod status;
-pub(crate) mod stop;
+mod stop;
 pub(crate) mod submit;
-mod summary;
-pub(crate) mod tasks;
 
 use std::process::ExitCode;
 

@@ -5,18 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use serde::Serialize;
 use tepui_std_ext::text::format_count;
 use tepui_streaming::Job;
 use tepui_streaming::change::{ChangePlan, PositionHolder};
 use tepui_streaming::infer::escape_controls;
-use tepui_streaming::job::{Guarantee, Step};
+use tepui_workloads::{WorkloadFile, streams};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::args::ClientArgs;
-use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, Table, print_status};
 
 /// How long a master may take to accept a connection before the plan does without a cluster.
@@ -49,24 +47,8 @@ pub(super) struct PlanArgs {
     client: ClientArgs,
 }
 
-#[derive(Serialize)]
-struct Plan {
-    name: String,
-    guarantee: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    because: Option<&'static str>,
-    steps: Vec<Step>,
-    /// `None` if no position was found.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    change: Option<ChangePlan>,
-}
-
 pub(super) async fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
-    let job = WorkloadFile::read(&args.job)?.parse_stream()?;
-    let (guarantee, because) = match job.guarantee() {
-        Guarantee::ExactlyOnce => ("exactly-once", None),
-        Guarantee::AtLeastOnce { because } => ("at-least-once", Some(because)),
-    };
+    let job = WorkloadFile::read(&args.job, output::notices())?.parse_stream()?;
 
     let mut change = match &args.from {
         Some(dir) => Some(ChangePlan::against_savepoint(&job, dir)?),
@@ -78,7 +60,7 @@ pub(super) async fn run(args: &PlanArgs) -> anyhow::Result<ExitCode> {
 
     // Without a cluster or a flag, standard output depends only on the job file.
     let aside = change.take_if(|change| change.against == PositionHolder::LocalRun && !args.offline);
-    let plan = Plan { name: job.name.clone(), guarantee, because, steps: job.steps(), change };
+    let plan = streams::plan(&job, change);
 
     output::print(args.client.output, &plan, || {
         let mut table = Table::new(["STEP", "DESCRIPTION"], "no steps");

@@ -2,12 +2,9 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context;
-use tepui_streaming::checkpoint;
+use tepui_workloads::streams;
 
-use super::savepoint::find_job;
 use crate::args::ClientArgs;
-use crate::commands::work::drivers;
 use crate::output;
 
 /// Flags of `tepui stream purge`.
@@ -28,18 +25,8 @@ pub(super) struct PurgeArgs {
 pub(super) async fn run(args: PurgeArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let name = &args.name;
-    let (driver, _) = find_job(&client, name).await?;
-    anyhow::ensure!(
-        drivers::is_terminal(&driver),
-        "{name} is still active; run `tepui stream stop {name}` first"
-    );
-    anyhow::ensure!(
-        args.yes,
-        "this deletes the state, unpublished output and dead letters that the masters keep for {name}, which then \
-         cannot resume from them; add --yes to confirm"
-    );
+    let purged = streams::purge(&client, name, args.yes).await?;
 
-    let purged = checkpoint::purge(&client, name).await.context("delete the checkpoint")?;
     let message = if purged {
         format!("deleted the checkpoint of {name} in the cluster")
     } else {

@@ -2,23 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use tepui_sdk::operator::Client;
 use tepui_streaming::local::LocalRun;
 use tepui_streaming::watermark::WatermarkReset;
+use tepui_workloads::WorkloadFile;
+use tepui_workloads::streams::{self, find_job};
 
-use super::savepoint::find_job;
-use super::{control, stop};
 use crate::args::ClientArgs;
-use crate::commands::work::drivers;
-use crate::commands::work::workload_file::WorkloadFile;
 use crate::output::{self, print_status};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the command waits for the next driver, which first rewrites the job's state.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Flags of `tepui stream reset-watermark`.
 #[derive(Clone, Debug, clap::Args)]
@@ -57,7 +48,7 @@ pub(super) async fn run(args: ResetWatermarkArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn reset_local_run(args: &ResetWatermarkArgs, file: &Path) -> anyhow::Result<String> {
-    let job = WorkloadFile::read(file)?.parse_stream()?;
+    let job = WorkloadFile::read(file, output::notices())?.parse_stream()?;
     let reset = LocalRun::prepare_reset(&job, args.to.as_deref())?;
     explain(&reset, args.yes)?;
 
@@ -68,19 +59,11 @@ async fn reset_local_run(args: &ResetWatermarkArgs, file: &Path) -> anyhow::Resu
 async fn reset_submitted_job(args: &ResetWatermarkArgs) -> anyhow::Result<String> {
     let client = args.client.client()?;
     let name = args.name.clone().unwrap_or_default();
-    let (mut driver, job) = find_job(&client, &name).await?;
+    let (driver, job) = find_job(&client, &name).await?;
     let reset = WatermarkReset::prepare(&client, &job, args.to.as_deref()).await?;
     explain(&reset, args.yes)?;
 
-    reset.add_to(driver.spec.get_or_insert_default());
-    if drivers::is_terminal(&driver) {
-        // This driver reads no input, so the job stays stopped.
-        stop::begin(&client, &driver).await?;
-    } else {
-        client.update_driver(driver.spec.unwrap_or_default(), None).await.context("restart the driver")?;
-    }
-
-    wait_until_applied(&client, &name, &reset).await?;
+    streams::reset_watermark(&client, driver, &reset).await?;
     Ok(name)
 }
 
@@ -90,23 +73,4 @@ fn explain(reset: &WatermarkReset, is_confirmed: bool) -> anyhow::Result<()> {
     }
     anyhow::ensure!(is_confirmed, "nothing was changed; add --yes to reset the watermark");
     Ok(())
-}
-
-async fn wait_until_applied(client: &Client, name: &str, reset: &WatermarkReset) -> anyhow::Result<()> {
-    let started = Instant::now();
-    loop {
-        // The driver is read first, so that its end is final.
-        let driver = control::find_driver(client, name).await?;
-        if reset.is_applied(client).await? {
-            return Ok(());
-        }
-
-        anyhow::ensure!(
-            !drivers::is_terminal(&driver) && started.elapsed() < APPLY_TIMEOUT,
-            "the driver of {name} is {} and has not reset the watermark yet; see `tepui stream status {name}`. A \
-             driver of release 0.3.0 or earlier cannot, and `tepui submit --replace` withdraws the request",
-            drivers::state_name(&driver)
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

@@ -19,11 +19,11 @@ use tepui_streaming::infer::escape_controls;
 use tepui_streaming::job::OnBadRecord;
 use tepui_streaming::local::{LocalRun, LocalRunError};
 use tepui_streaming::value::Column;
+use tepui_workloads::WorkloadFile;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::run_view::{ProgressLine, render_preview};
-use crate::commands::work::workload_file::WorkloadFile;
 use crate::exit::INTERRUPTED;
 use crate::output::{self, Format, print_status};
 use crate::signals::ShutdownSignals;
@@ -70,7 +70,7 @@ struct RunReport<'a> {
 }
 
 pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let job = WorkloadFile::read(&args.job)?.parse_stream()?.for_local_run();
+    let job = WorkloadFile::read(&args.job, output::notices())?.parse_stream()?.for_local_run();
     let name = &job.name;
     if (args.fresh || args.clean) && LocalRun::delete(&job)? {
         print_status(&format!("deleted the previous run of {name}"));

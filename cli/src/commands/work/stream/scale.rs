@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use super::control;
+use tepui_workloads::streams;
+
 use crate::args::ClientArgs;
 use crate::output;
 
@@ -24,8 +25,7 @@ pub(super) struct ScaleArgs {
 pub(super) async fn run(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let name = args.name.as_str();
-    let driver = control::find_driver(&client, name).await?;
-    let before = control::scale(&client, &driver, args.executors).await?;
+    let (_, before) = streams::scale(&client, name, args.executors).await?;
 
     let executors = if args.executors == 1 { "executor" } else { "executors" };
     if before == args.executors {

@@ -1,30 +1,23 @@
 //! `tepui stream status`: shows the progress, throughput and backlog of streaming jobs, read from their registers.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tepui_proto::restarts;
-use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
-use tepui_sdk::leader_call::CallError;
-use tepui_sdk::operator::{Client, OperatorError};
-use tepui_sdk::tepui::operator::{Driver, DriverState};
-use tepui_std_ext::clock::unix_time_ms;
+use tepui_proto::stream_status::REGISTER_KEY;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::Driver;
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::infer::escape_controls;
-use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
-use tepui_streaming::submit::{is_publish_only, is_stream};
+use tepui_streaming::submit::is_stream;
+use tepui_workloads::drivers;
+use tepui_workloads::streams::{
+    Backlog, DEFAULT_BATCHES, StreamReport, fetch_stream, fetch_with_batches, is_stopped,
+};
 
-use super::summary::{Backlog, StreamSummary};
-use crate::api;
 use crate::args::ClientArgs;
-use crate::commands::work::drivers;
 use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
 
-pub(crate) const DEFAULT_BATCHES: usize = 15;
 const RESUME_HINT: &str = "`tepui job run FILE` resumes it";
 
 /// Flags of `tepui stream status`.
@@ -45,26 +38,6 @@ pub(super) struct StatusArgs {
     watch: WatchFlag,
     #[command(flatten)]
     client: ClientArgs,
-}
-
-#[derive(Serialize)]
-pub(crate) struct JobReport {
-    name: String,
-    state: &'static str,
-    #[serde(skip)]
-    is_stopped: bool,
-    generation: u64,
-    restarts: u32,
-    /// Number of restarts among the last 50 launches, by how the previous launch ended.
-    restarts_by_cause: BTreeMap<String, u64>,
-    /// What the stream is currently stalled on, and why.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) waits_for: Option<String>,
-    /// Where senders reach the live receivers.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) receivers: Vec<ReceiverAddress>,
-    #[serde(flatten)]
-    pub(crate) summary: StreamSummary,
 }
 
 pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
@@ -111,51 +84,6 @@ pub(crate) async fn render_one(
     output::render(format, &streams, || render_overview(&streams) + &render_batches(&streams[0], batches))
 }
 
-/// Returns the report of a stream with at least this many recent batches, if it has them.
-pub(crate) async fn fetch_with_batches(
-    client: &Client,
-    driver: &Driver,
-    batches: usize,
-) -> anyhow::Result<JobReport> {
-    let mut stream = fetch_stream(client, driver).await?;
-    if batches > stream.summary.batches.len() {
-        // Jobs run by other builds, and newly started jobs, have no history.
-        let history = read_register(client, &stream.name, HISTORY_KEY).await?;
-        stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
-    }
-    Ok(stream)
-}
-
-/// Reads a register. One that is missing or has another form reads as the default.
-pub(crate) async fn read_register<T: DeserializeOwned + Default>(
-    client: &Client,
-    job: &str,
-    key: &str,
-) -> anyhow::Result<T> {
-    let found =
-        client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
-    Ok(serde_json::from_slice(found.value()).unwrap_or_default())
-}
-
-/// Returns what a running stream is stalled on: by its own report, or else as the leader sees it.
-pub(crate) async fn fetch_stall(client: &Client, driver: &Driver) -> anyhow::Result<Option<String>> {
-    let Some(spec) = &driver.spec else { return Ok(None) };
-    if driver.state() != DriverState::DriverRunning {
-        return Ok(None);
-    }
-
-    let note: StallNote = read_register(client, spec.name(), WAITING_KEY).await?;
-    if let Some(reason) = note.current_reason(driver.state(), driver.generation()) {
-        return Ok(Some(reason.to_owned()));
-    }
-
-    // Older masters lack this view, and the client may lack the right to it.
-    let path = api::with_query(api::CLUSTER_PATH, &[("kind", "stream"), ("id", spec.name())]);
-    let cluster = api::read(client, &path).await.unwrap_or_default();
-    let mut problems = api::items(&cluster["problems"]).iter();
-    Ok(problems.find_map(|problem| problem["waiting_for"].as_str()).map(str::to_owned))
-}
-
 /// Returns the state and the details of a stream for the table of `tepui job status`.
 pub(crate) fn describe_state(driver: &Driver, stall: Option<&str>) -> (&'static str, String) {
     if is_stopped(driver) {
@@ -168,46 +96,7 @@ pub(crate) fn describe_state(driver: &Driver, stall: Option<&str>) -> (&'static 
     }
 }
 
-fn is_stopped(driver: &Driver) -> bool {
-    driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
-}
-
-pub(crate) async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
-    let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
-    let status = read_register(client, &name, REGISTER_KEY).await?;
-    let now_ms = unix_time_ms();
-    Ok(JobReport {
-        state: drivers::state_name(driver),
-        is_stopped: is_stopped(driver),
-        generation: driver.generation(),
-        restarts: driver.restarts(),
-        restarts_by_cause: restarts::by_cause(&driver.attempts),
-        waits_for: Box::pin(fetch_stall(client, driver)).await?,
-        receivers: fetch_receivers(client, &name, driver).await?,
-        summary: StreamSummary::new(&status, now_ms),
-        name,
-    })
-}
-
-async fn fetch_receivers(
-    client: &Client,
-    job: &str,
-    driver: &Driver,
-) -> anyhow::Result<Vec<ReceiverAddress>> {
-    if drivers::is_terminal(driver) || driver.registers.iter().all(|register| register.key() != RECEIVERS_KEY)
-    {
-        return Ok(Vec::new());
-    }
-
-    match client.state_get(job, RECEIVERS_KEY).await {
-        // Masters before 0.3.0 show this register only to clients that may manage the job.
-        Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Ok(Vec::new()),
-        // One driver's foreign register must not hide the status of all streams.
-        found => Ok(list_receivers(found.context("read the job's receivers")?.value()).unwrap_or_default()),
-    }
-}
-
-fn render_overview(streams: &[JobReport]) -> String {
+fn render_overview(streams: &[StreamReport]) -> String {
     let headings = [
         "NAME",
         "STATE",
@@ -288,7 +177,7 @@ fn format_lag(lag_ms: Option<u64>) -> String {
     lag_ms.map(|ms| format!("{} behind", format_duration_ms(ms))).unwrap_or_default()
 }
 
-fn render_batches(stream: &JobReport, count: usize) -> String {
+fn render_batches(stream: &StreamReport, count: usize) -> String {
     let headings = [
         "BATCH",
         "RECORDS",
@@ -329,6 +218,9 @@ fn render_batches(stream: &JobReport, count: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tepui_proto::stream_status::StallNote;
+    use tepui_sdk::tepui::operator::DriverState;
+
     use super::*;
 
     #[test]

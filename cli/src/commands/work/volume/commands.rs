@@ -15,7 +15,7 @@ use super::inventory::{self, VolumeSet, VolumeState};
 use super::removal;
 use super::transfer::Transfer;
 use crate::args::ClientArgs;
-use crate::commands::work::job::target::DriverArgs;
+use crate::commands::work::job::flags::DriverArgs;
 use crate::output::{self, Table, print_status};
 use crate::resolve;
 
@@ -119,7 +119,7 @@ impl InstanceArgs {
         Ok(Transfer::new(
             &args.client,
             args.client.client()?,
-            Box::pin(args.find_job(&self.job)).await?,
+            Box::pin(args.to_scope()?.find_job(&self.job)).await?,
             self.index,
         ))
     }

@@ -14,12 +14,12 @@ use futures::{StreamExt, TryStreamExt};
 use reqwest::{Body, Method, StatusCode};
 use tepui_jobs_core::{TransferStatus, VolumeLocation};
 use tepui_sdk::operator::Client;
+use tepui_workloads::jobs::UNEXPECTED_RESPONSE;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 
 use crate::agent_client::AgentClient;
 use crate::api;
-use crate::commands::work::job::target::UNEXPECTED_RESPONSE;
 use crate::output::{megabytes, print_status};
 use crate::resolve::agent_address;
 

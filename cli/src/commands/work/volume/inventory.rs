@@ -12,11 +12,11 @@ use tepui_proto::job_driver;
 use tepui_proto::placement::{find_resource_owner, parse_volume_id};
 use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
+use tepui_workloads::jobs::{JobHandle, UNEXPECTED_RESPONSE};
 
 use super::transfer::Transfer;
 use crate::api;
 use crate::args::ClientArgs;
-use crate::commands::work::job::target::{JobHandle, UNEXPECTED_RESPONSE};
 use crate::output::print_status;
 
 /// The volumes of one instance, or one volume of another framework.
@@ -117,12 +117,11 @@ pub(super) async fn list_stored(client: &Client) -> anyhow::Result<Vec<VolumeSet
 
 /// Marks the volumes that the masters report as missing, if the user may view their problems.
 pub(super) async fn mark_missing(args: &ClientArgs, sets: &mut [VolumeSet]) {
-    let view: serde_json::Value = api::get(args, api::CLUSTER_PATH).await.unwrap_or_default();
-    let problems = view["problems"].as_array().into_iter().flatten();
-    for problem in problems.filter(|problem| problem["kind"] == "volume_missing") {
-        let volume = problem["volume"].as_str().unwrap_or_default();
+    let cluster: tepui_views::cluster::Cluster = api::get(args, api::CLUSTER_PATH).await.unwrap_or_default();
+    for problem in cluster.problems.iter().filter(|problem| problem.kind == "volume_missing") {
+        let volume = problem.volume.as_deref().unwrap_or_default();
         let shared_id = volume.rsplit_once('.').map_or(volume, |(id, _)| id);
-        for set in sets.iter_mut().filter(|set| problem["object"]["id"] == set.location.agent_id) {
+        for set in sets.iter_mut().filter(|set| problem.object.id == set.location.agent_id) {
             if [volume, shared_id].contains(&set.location.id.as_str()) {
                 set.state = VolumeState::Missing;
             }

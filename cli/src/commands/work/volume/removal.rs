@@ -12,11 +12,11 @@ use tepui_proto::stream_status::WalLocations;
 use tepui_sdk::operator::Client;
 use tepui_sdk::state_store::RegisterReader;
 use tepui_streaming::submit::is_stream;
+use tepui_workloads::jobs::JobHandle;
 use tokio::time::Instant;
 
 use super::inventory::{self, VolumeSet, VolumeState};
 use crate::api;
-use crate::commands::work::job::target::JobHandle;
 use crate::output::print_status;
 
 const MAX_NAMED_SETS: usize = 10;

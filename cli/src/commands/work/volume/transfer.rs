@@ -7,13 +7,13 @@ use anyhow::{Context, anyhow, bail};
 use futures::future::LocalBoxFuture;
 use tepui_jobs_core::{Command, Response, TransferKind, TransferStatus, TransferStep, VolumeLocation};
 use tepui_sdk::operator::Client;
+use tepui_workloads::jobs::{JobHandle, UNEXPECTED_RESPONSE, describe_missing};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copy::{CopyAttempt, CopyError, Route};
 use super::inventory::{self, VolumeSet, VolumeState};
 use super::removal;
 use crate::args::ClientArgs;
-use crate::commands::work::job::target::{JobHandle, UNEXPECTED_RESPONSE, describe_missing};
 use crate::output::print_status;
 use crate::signals::ShutdownSignals;
 

@@ -14,25 +14,18 @@ use serde::Serialize;
 use tepui_proto::failure::Failure;
 use tepui_proto::outcome::TaskOutcome;
 use tepui_proto::text::escape_control;
-use tepui_proto::{transient_exit, wire};
-use tepui_sdk::MediaType;
-use tepui_sdk::leader_call::Repeat;
+use tepui_proto::transient_exit;
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Attempt, Call, Driver, DriverState, Response, call};
-use tepui_sdk::transport::Request;
+use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
+use tepui_workloads::api::list_problems;
+use tepui_workloads::drivers::{self, fetch_driver};
+use tepui_workloads::{ErrorKind, applications};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::tracker::{End, EndState, Event, OnUpdate, Tracker};
-use super::reports;
-use crate::api;
 use crate::args::{ClientArgs, parse_duration};
-use crate::commands::work::jvm::engine_of;
 use crate::output::{self, Format, print_status};
 
-/// A deposed leader could otherwise show the end of an earlier submission.
-const CONSISTENT_READ_PATH: &str = "/tepui/v1/operator?consistent=true";
-/// A leader that takes longer may be frozen, and have a successor.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The masters explain a wait only after it has lasted for two seconds.
@@ -101,23 +94,6 @@ pub(crate) async fn wait_for_submission(
     let client = args.client()?;
     let waiter = Waiter::new(&client, name, Tracker::new(submitted_at_ms, OnUpdate::End));
     Box::pin(waiter.run(None, max_wait, args.output)).await
-}
-
-/// Returns a driver with all committed changes, whichever master responds.
-pub(crate) async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<Option<Driver>> {
-    let call = Call {
-        r#type: Some(call::Type::GetDrivers as i32),
-        get_drivers: Some(call::GetDrivers { name: Some(name.to_owned()) }),
-        ..Call::default()
-    };
-    // JSON would add the defaults of unset fields, and a spec that is sent back would differ from its job file.
-    let encoding = MediaType::Protobuf;
-    let request = Request::post(CONSISTENT_READ_PATH, encoding, wire::encode(encoding, &call))
-        .answer_within(ATTEMPT_TIMEOUT);
-
-    let answer = Box::pin(client.caller().call(&request, Repeat::Idempotent, client.deadline())).await?;
-    let response: Response = wire::decode(encoding, &answer.body)?;
-    Ok(response.get_drivers.unwrap_or_default().drivers.pop())
 }
 
 struct Waiter<'a> {
@@ -201,8 +177,8 @@ impl<'a> Waiter<'a> {
         loop {
             match fetch_driver(self.client, self.name).await {
                 Ok(driver) => return Ok(driver),
-                Err(error) if api::rejection_status(&error).is_some_and(|status| status != 429) => {
-                    return Err(error);
+                Err(error) if matches!(error.kind, ErrorKind::Rejected(status) if status != 429) => {
+                    return Err(error.into());
                 }
                 Err(error) if !is_reported => self.show(&format!("waiting for the masters: {error}")),
                 Err(_) => {}
@@ -217,7 +193,7 @@ impl<'a> Waiter<'a> {
     }
 
     async fn read_failure(&self, run: &Attempt) -> Option<Failure> {
-        reports::read_failure(self.client, self.tracker.last_view()?.spec.as_ref()?, run).await
+        drivers::read_failure(self.client, self.tracker.last_view()?.spec.as_ref()?, run).await
     }
 
     async fn show_ended_run(&self, run: &Attempt) {
@@ -239,11 +215,11 @@ impl<'a> Waiter<'a> {
 
     async fn show_warnings(&mut self) {
         let Some(driver) = self.tracker.last_view() else { return };
-        let Some(register) = reports::find_warnings(driver) else { return };
+        let Some(register) = drivers::find_warnings(driver) else { return };
         if self.warnings_version == register.version() {
             return;
         }
-        let Some(warnings) = reports::read_warnings(self.client, driver).await else { return };
+        let Some(warnings) = drivers::read_warnings(self.client, driver).await else { return };
         self.warnings_version = register.version();
 
         for warning in warnings {
@@ -262,29 +238,22 @@ impl<'a> Waiter<'a> {
         }
         self.explain_at = Instant::now() + EXPLANATION_INTERVAL;
 
-        let path = api::with_query(api::CLUSTER_PATH, &[("kind", "driver"), ("id", self.name)]);
-        let cluster = api::read(self.client, &path).await.unwrap_or_default();
-        let why = api::to_text(&cluster["problems"][0]["why"]);
+        let problems = list_problems(self.client, &[("kind", "driver"), ("id", self.name)]).await;
+        let Some(why) = problems.into_iter().flatten().next().map(|problem| problem.why) else { return };
         if !why.is_empty() && why != self.explanation {
             self.show(&format!("still waiting: {why}"));
             self.explanation = why;
         }
     }
 
-    /// The JobManager of a Flink job that release 0.2.0 submitted exits with 0 when the job is canceled.
-    async fn is_canceled(&self, run: &Attempt) -> bool {
-        let spec = self.tracker.last_view().and_then(|driver| driver.spec.as_ref());
-        spec.and_then(engine_of) == Some("flink")
-            && reports::read_json(self.client, self.name, "flink.job", run.generation())
-                .await
-                .is_some_and(|job| job["state"] == "CANCELED")
-    }
-
     async fn print_result(mut self, mut end: End, format: Format) -> ExitCode {
         let mut failure = None;
         if let Some(run) = &end.run {
             self.show_warnings().await;
-            if self.is_canceled(run).await {
+            let spec = self.tracker.last_view().and_then(|driver| driver.spec.as_ref());
+            if let Some(spec) = spec
+                && applications::is_canceled(self.client, spec, run).await
+            {
                 end.state = EndState::Canceled;
                 end.message = "the job was canceled".to_owned();
             } else {
@@ -306,7 +275,7 @@ impl<'a> Waiter<'a> {
         };
         print_status(&summary);
         if let Some(failure) = &failure {
-            print_status(reports::format_failure(name, failure).trim_end());
+            print_status(super::format_failure(name, failure).trim_end());
         }
 
         let result = WaitResult {

@@ -7,8 +7,8 @@ use tepui_proto::outcome::TaskOutcome;
 use tepui_sdk::tepui::operator::supervise::Policy;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverSpec, DriverState};
 use tepui_sdk::v1::TaskState;
+use tepui_workloads::drivers;
 
-use crate::commands::work::drivers;
 use crate::exit;
 
 /// Codes that would claim a failure of the command instead of the application.

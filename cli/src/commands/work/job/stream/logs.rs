@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
+use tepui_workloads::sandbox::ListedTask;
+use tepui_workloads::{drivers, streams};
 
-use crate::commands::work::drivers;
-use crate::commands::work::job::log_merger::{ListedTask, LogMerger, POLL_INTERVAL};
+use crate::commands::work::job::log_merger::{LogMerger, POLL_INTERVAL};
 use crate::commands::work::job::logs::JobLogsArgs;
-use crate::commands::work::stream::tasks::list_all;
 use crate::output::print_status;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ async fn fetch_driver(client: &Client, name: &str) -> anyhow::Result<Driver> {
 
 async fn list_tasks(client: &Client, driver: &Driver) -> anyhow::Result<StreamTasks> {
     let mut tasks = StreamTasks::new();
-    for task in list_all(client, driver).await? {
+    for task in streams::list_tasks(client, driver).await? {
         let key = match task.generation {
             Some(generation) => StreamTask::Driver { generation },
             None => StreamTask::Executor { task_id: task.sandbox.task_id.clone() },

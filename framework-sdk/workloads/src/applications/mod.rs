@@ -1,0 +1,11 @@
+//! Spark and Flink applications. The submitter's host builds a driver from its installation of the engine. That
+//! driver passes [`admit`], and is then submitted and ended as any other.
+
+mod admission;
+pub mod flink;
+mod flink_job;
+
+pub use self::admission::{admit, engine_of, fetch_feature_level};
+pub use self::flink_job::{
+    JobRecord, RunState, SUBMISSION_LABEL, SavepointRequest, StopRequest, is_canceled,
+};

@@ -1,0 +1,50 @@
+//! Uploads: turns local files into the URIs with which agents fetch them from the masters.
+
+use std::fs::File;
+use std::io::Read;
+
+use tepui_sdk::artifacts::{self, LocalFile, check_names};
+use tepui_sdk::v1::command_info::Uri;
+
+use crate::error::Result;
+use crate::requester::{Notices, Requester};
+
+/// Files of at least this total size take long enough to be announced.
+const ANNOUNCE_BYTES: u64 = 32 << 20;
+/// The kernel reads no more of a `#!` line.
+const MAX_SHEBANG_BYTES: u64 = 256;
+
+/// Parses and checks the values of `--file`, without contacting a master.
+pub fn parse_all(flags: &[String], notices: &Notices) -> Result<Vec<LocalFile>> {
+    let files = flags.iter().map(|flag| LocalFile::parse(flag)).collect::<Result<Vec<_>, _>>()?;
+    check_names(files.iter().map(|file| file.name.as_str()))?;
+
+    // Only a warning: the script still works if the command names its interpreter, as in `python3 job.py`.
+    for file in files.iter().filter(|file| is_crlf_script(file)) {
+        notices.warn(&format!(
+            "the script {:?} has Windows line ends (CRLF), so it cannot start by itself; convert it with `dos2unix`",
+            file.name
+        ));
+    }
+    Ok(files)
+}
+
+fn is_crlf_script(file: &LocalFile) -> bool {
+    // The upload reports a file that cannot be read.
+    let mut start = Vec::new();
+    if File::open(&file.path).and_then(|file| file.take(MAX_SHEBANG_BYTES).read_to_end(&mut start)).is_err() {
+        return false;
+    }
+
+    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    line.starts_with(b"#!") && line.ends_with(b"\r")
+}
+
+/// Stores the files on a majority of the masters, and returns their URIs in order.
+pub async fn upload(requester: &Requester, files: &[LocalFile]) -> Result<Vec<Uri>> {
+    let bytes: u64 = files.iter().filter_map(|file| Some(file.path.metadata().ok()?.len())).sum();
+    if bytes >= ANNOUNCE_BYTES {
+        requester.notices.inform(&format!("storing {} MiB on the masters", bytes >> 20));
+    }
+    Ok(artifacts::upload(&requester.client, files).await?)
+}

@@ -1,0 +1,27 @@
+//! Streams: their submission, their state, and the changes to them.
+
+mod control;
+mod goal;
+mod planning;
+mod repairs;
+mod report;
+mod savepoints;
+mod stopping;
+mod submission;
+mod summary;
+mod tasks;
+
+pub use self::control::{StreamOutcome, find_driver, find_job, list, scale};
+pub use self::goal::Goal;
+pub use self::planning::{StreamCheck, StreamPlan, check, plan};
+pub use self::repairs::{dismiss, ensure_raised, purge, realign, reset_watermark};
+pub use self::report::{
+    DEFAULT_BATCHES, StreamReport, fetch_stall, fetch_stream, fetch_with_batches, is_stopped,
+};
+pub use self::savepoints::{PUBLISH_TIMEOUT, ensure_credentials, take_savepoint};
+pub use self::stopping::{launch_final_driver, stop, wait_until_published};
+pub use self::submission::{
+    HostOptions, Replaceable, Replacement, StreamSource, ensure_within_budget, submit,
+};
+pub use self::summary::{Backlog, BatchSummary, StreamSummary};
+pub use self::tasks::{StreamTask, find_task, list_tasks};

@@ -1,0 +1,115 @@
+//! The progress of a stream, read from its registers.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tepui_proto::restarts;
+use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_std_ext::clock::unix_time_ms;
+use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
+use tepui_streaming::submit::is_publish_only;
+
+use super::summary::StreamSummary;
+use crate::error::{Context, Result};
+use crate::{api, drivers};
+
+pub const DEFAULT_BATCHES: usize = 15;
+
+/// The state and the progress of a stream.
+#[derive(Serialize)]
+pub struct StreamReport {
+    pub name: String,
+    pub state: &'static str,
+    #[serde(skip)]
+    pub is_stopped: bool,
+    pub generation: u64,
+    pub restarts: u32,
+    /// Number of restarts among the last 50 launches, by how the previous launch ended.
+    pub restarts_by_cause: BTreeMap<String, u64>,
+    /// What the stream is currently stalled on, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
+    /// Where senders reach the live receivers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub receivers: Vec<ReceiverAddress>,
+    #[serde(flatten)]
+    pub summary: StreamSummary,
+}
+
+pub async fn fetch_stream(client: &Client, driver: &Driver) -> Result<StreamReport> {
+    let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
+    let status = read_register(client, &name, REGISTER_KEY).await?;
+    let now_ms = unix_time_ms();
+    Ok(StreamReport {
+        state: drivers::state_name(driver),
+        is_stopped: is_stopped(driver),
+        generation: driver.generation(),
+        restarts: driver.restarts(),
+        restarts_by_cause: restarts::by_cause(&driver.attempts),
+        waits_for: Box::pin(fetch_stall(client, driver)).await?,
+        receivers: fetch_receivers(client, &name, driver).await?,
+        summary: StreamSummary::new(&status, now_ms),
+        name,
+    })
+}
+
+/// Returns the report of a stream with at least this many recent batches, if it has them.
+pub async fn fetch_with_batches(client: &Client, driver: &Driver, batches: usize) -> Result<StreamReport> {
+    let mut stream = fetch_stream(client, driver).await?;
+    if batches > stream.summary.batches.len() {
+        // Jobs run by other builds, and newly started jobs, have no history.
+        let history = read_register(client, &stream.name, HISTORY_KEY).await?;
+        stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
+    }
+    Ok(stream)
+}
+
+/// Returns what a running stream is stalled on: by its own report, or else as the leader sees it.
+pub async fn fetch_stall(client: &Client, driver: &Driver) -> Result<Option<String>> {
+    let Some(spec) = &driver.spec else { return Ok(None) };
+    if driver.state() != DriverState::DriverRunning {
+        return Ok(None);
+    }
+
+    let note: StallNote = read_register(client, spec.name(), WAITING_KEY).await?;
+    if let Some(reason) = note.current_reason(driver.state(), driver.generation()) {
+        return Ok(Some(reason.to_owned()));
+    }
+
+    // Older masters lack this view, and the client may lack the right to it.
+    let problems = api::list_problems(client, &[("kind", "stream"), ("id", spec.name())]).await;
+    Ok(problems.into_iter().flatten().find_map(|problem| problem.waiting_for))
+}
+
+pub fn is_stopped(driver: &Driver) -> bool {
+    driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
+}
+
+/// Reads a register. One that is missing or has another form reads as the default.
+pub(super) async fn read_register<T: DeserializeOwned + Default>(
+    client: &Client,
+    job: &str,
+    key: &str,
+) -> Result<T> {
+    let found =
+        client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
+    Ok(serde_json::from_slice(found.value()).unwrap_or_default())
+}
+
+async fn fetch_receivers(client: &Client, job: &str, driver: &Driver) -> Result<Vec<ReceiverAddress>> {
+    if drivers::is_terminal(driver) || driver.registers.iter().all(|register| register.key() != RECEIVERS_KEY)
+    {
+        return Ok(Vec::new());
+    }
+
+    match client.state_get(job, RECEIVERS_KEY).await {
+        // Masters before 0.3.0 show this register only to clients that may manage the job.
+        Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Ok(Vec::new()),
+        // One driver's foreign register must not hide the status of all streams.
+        found => Ok(list_receivers(found.context("read the job's receivers")?.value()).unwrap_or_default()),
+    }
+}

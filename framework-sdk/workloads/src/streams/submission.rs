@@ -1,0 +1,213 @@
+//! The submission of a stream. Every command and route that starts, resumes or replaces one calls [`submit`].
+
+use std::path::Path;
+
+use tepui_proto::resources::Resources;
+use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus};
+use tepui_sdk::artifacts::LocalFile;
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::response::SubmitDriver;
+use tepui_sdk::tepui::operator::{Driver, DriverSpec};
+use tepui_streaming::Job;
+use tepui_streaming::infer::escape_controls;
+use tepui_streaming::job::PatternBudget;
+use tepui_streaming::local::ensure_no_local_run;
+use tepui_streaming::submit::{
+    PreviousSettings, attach_files, attach_savepoint, attach_uploads, check_storage, driver_spec,
+    fetch_defaults, find_defaults, inherit_memory, inherit_savepoint, is_stream, prepare_change,
+    prepare_update,
+};
+
+use super::control::StreamOutcome;
+use super::savepoints::take_savepoint;
+use crate::document::Document;
+use crate::drivers::{self, DriverSettings, IfActive, Submitted};
+use crate::error::{Context, Result, WorkloadError, require};
+use crate::requester::Requester;
+use crate::{api, fit};
+
+/// A stream to submit.
+pub enum StreamSource<'a> {
+    /// A file of this host, with what goes with it.
+    Host(&'a Job, &'a HostOptions<'a>),
+    /// A file that a master received. No path is opened or resolved for it.
+    Remote(&'a Document),
+}
+
+/// The options that only a submitter's own host has.
+#[derive(Default)]
+pub struct HostOptions<'a> {
+    pub user: Option<&'a str>,
+    pub secrets: &'a [String],
+    pub files: &'a [LocalFile],
+    /// The savepoint from which the stream starts.
+    pub from: Option<&'a Path>,
+    /// Where to take a savepoint of the stream before it is replaced.
+    pub savepoint: Option<&'a Path>,
+    pub driver: DriverSettings,
+}
+
+/// What a submission does with an earlier one of its name.
+#[derive(Clone, Copy)]
+pub struct Replacement {
+    pub of: Replaceable,
+    pub if_active: IfActive,
+    /// Whether the settings that the submission does not name return to their defaults.
+    pub resets_settings: bool,
+    /// Whether earlier uploads are dropped.
+    pub clears_files: bool,
+}
+
+/// Driver names are cluster-wide, so a name may be taken by a driver that the user does not mean to replace.
+#[derive(Clone, Copy)]
+pub enum Replaceable {
+    OwnStream,
+    AnyStream,
+    AnyDriver,
+}
+
+/// Checks a stream against its stored state, uploads its files and submits its driver. If a check fails, a running
+/// stream is unaffected. Also returns the masters' response, unless a driver was updated.
+pub async fn submit(
+    requester: &Requester,
+    source: StreamSource<'_>,
+    replacement: Replacement,
+) -> Result<(StreamOutcome, Option<SubmitDriver>)> {
+    let Requester { client, notices } = requester;
+    let ((job, mut spec), host) = match source {
+        StreamSource::Host(job, host) => (Box::pin(prepare_on_host(requester, job, host)).await?, Some(host)),
+        StreamSource::Remote(document) => (document.parse_stream(notices)?, None),
+    };
+
+    let look_up = async || drivers::fetch_driver(client, &job.name).await.context("look up the driver");
+    let previous = look_up().await?.unwrap_or_default();
+    if let Some(previous) = &previous.spec {
+        ensure_replaceable(client, previous, replacement.of).await?;
+    }
+
+    if let Some(receiver) = job.source.receiver()
+        && let Some(warning) = receiver.access_warning()
+        && client.caller().transport().config().is_tls()
+    {
+        notices.warn(&warning);
+    }
+    Box::pin(complete(requester, &mut spec, replacement, host)).await?;
+    ensure_within_budget()?;
+
+    if let Some(dir) = host.and_then(|host| host.savepoint) {
+        Box::pin(take_savepoint(requester, &job.name, dir)).await?;
+    }
+    let Submitted { change, receipt, mut warnings } =
+        drivers::submit(requester, &spec, replacement.if_active).await?;
+
+    // The first attempt of this request may have taken effect since the lookup.
+    let driver = if change.has_effect() { previous } else { look_up().await?.unwrap_or(previous) };
+
+    let executor = format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib);
+    if let Ok(executor) = Resources::parse(&executor) {
+        warnings.extend(fit::check(client, "an executor", &executor, spec.role()).await);
+    }
+    Ok((StreamOutcome::new(&Driver { spec: Some(spec), ..driver }, change, warnings), receipt))
+}
+
+/// Fails if this thread's budget has refused a pattern. Some steps take a stored job that they cannot parse for none.
+pub fn ensure_within_budget() -> Result<()> {
+    require!(
+        PatternBudget::current().is_none_or(|budget| !budget.is_exhausted()),
+        NeedsClient,
+        "the stream's patterns are too many or too large for a master to check; use `tepui stream`"
+    );
+    Ok(())
+}
+
+async fn prepare_on_host(
+    requester: &Requester,
+    job: &Job,
+    host: &HostOptions<'_>,
+) -> Result<(Job, DriverSpec)> {
+    ensure_no_local_run(job).map_err(anyhow::Error::from)?;
+    let job = job.clone().with_identity(host.user, host.secrets)?;
+    let mut spec = driver_spec(&job)?;
+
+    if let Some(dir) = host.from
+        && let Some(warning) = Box::pin(attach_savepoint(&requester.client, &mut spec, &job, dir)).await?
+    {
+        requester.notices.warn(&warning);
+    }
+    Ok((job, spec))
+}
+
+async fn ensure_replaceable(client: &Client, previous: &DriverSpec, allowed: Replaceable) -> Result<()> {
+    let name = previous.name();
+    let owner = previous.principal();
+    let obstacle = match allowed {
+        Replaceable::AnyDriver => return Ok(()),
+        _ if !is_stream(previous) => format!("driver {name} exists and is not a stream"),
+        Replaceable::OwnStream if owner != api::find_principal(client).await? => {
+            format!("stream {name} belongs to {owner:?}")
+        }
+        Replaceable::OwnStream | Replaceable::AnyStream => return Ok(()),
+    };
+
+    let remedy = match allowed {
+        Replaceable::OwnStream => "choose another `name`, or replace it with `tepui stream submit --replace`",
+        _ => "choose another `name`",
+    };
+    Err(WorkloadError::conflict(format!("{obstacle}; {remedy}")).with_key("name"))
+}
+
+/// Completes a driver with what the cluster knows of its user and of the previous submission.
+async fn complete(
+    requester: &Requester,
+    spec: &mut DriverSpec,
+    replacement: Replacement,
+    host: Option<&HostOptions<'_>>,
+) -> Result<()> {
+    let Requester { client, notices } = requester;
+    let defaults = if host.is_some() { find_defaults(client).await? } else { fetch_defaults(client).await? };
+    let settings = if replacement.resets_settings { PreviousSettings::Reset } else { PreviousSettings::Keep };
+    for warning in Box::pin(prepare_update(client, spec, defaults, settings)).await? {
+        notices.warn(&escape_controls(&warning));
+    }
+    host.map_or(&DriverSettings::default(), |host| &host.driver).apply(spec)?;
+
+    for note in Box::pin(prepare_change(client, spec)).await? {
+        notices.inform(&format!("note: {}", escape_controls(&note)));
+    }
+
+    let messages = match host {
+        Some(host) => Box::pin(attach_files(client, spec, host.files, !replacement.clears_files)).await?,
+        None => Box::pin(attach_uploads(client, spec, !replacement.clears_files)).await?,
+    };
+    for message in messages {
+        match message.strip_prefix("warning: ") {
+            Some(warning) => notices.warn(warning),
+            None => notices.inform(&message),
+        }
+    }
+
+    inherit_memory(client, spec).await?;
+
+    for warning in Box::pin(check_storage(client, spec)).await? {
+        notices.warn(&warning);
+    }
+    warn_if_finished(requester, spec.name()).await?;
+
+    if host.is_none_or(|host| host.from.is_none())
+        && let Some(dir) = inherit_savepoint(client, spec).await?
+    {
+        notices.inform(&format!("{} has no position yet and still starts from savepoint {dir}", spec.name()));
+    }
+    Ok(())
+}
+
+async fn warn_if_finished(Requester { client, notices }: &Requester, name: &str) -> Result<()> {
+    let register = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
+    if serde_json::from_slice::<StreamStatus>(register.value()).is_ok_and(|status| status.finished) {
+        notices.warn(&format!(
+            "{name} has finished and reads no more input; to run it again, give it another `name` and its \
+             own directories"
+        ));
+    }
+    Ok(())
+}
