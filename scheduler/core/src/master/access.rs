@@ -6,19 +6,16 @@
 use tepui_proto::v1;
 
 use super::config::Config;
-use super::core::Master;
+use super::context::Context;
 use super::drivers::parse_child_framework;
-use super::effect::Effect;
 use super::offers::accept::AcceptState;
+use super::outbox::Outbox;
 use crate::authorization::{
     Action, AuditEvent, Authorizer, Decision, Object, Requirement, Verdict, is_root, task_requirements,
 };
 use crate::ids::{DRIVER_FRAMEWORK_PREFIX, FrameworkId};
-use crate::registry::{Registry, SecurityMode};
-use crate::validation::{Rejection, RejectionKind};
-
-/// A denial that repeats the previous one within this time is not audited again.
-const REPEATED_DENIAL_INTERVAL_MS: u64 = 1_000;
+use crate::registry::Registry;
+use crate::validation::Rejection;
 
 /// The identity that a request is authorized with.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +31,7 @@ impl Subject {
         Self { principal: principal.map(str::to_owned), declared: None }
     }
 
-    fn authorizer<'a>(&'a self, config: &'a Config, registry: &'a Registry) -> Authorizer<'a> {
+    pub(super) fn authorizer<'a>(&'a self, config: &'a Config, registry: &'a Registry) -> Authorizer<'a> {
         Authorizer::new(config.acls.as_deref(), registry, self.principal.as_deref())
             .with_declared(self.declared.as_deref())
     }
@@ -61,99 +58,62 @@ impl Subject {
     }
 }
 
-impl Master {
-    /// Returns whether there are rules or presets.
-    pub(super) fn has_access_policy(&self) -> bool {
-        self.config.acls.is_some() || self.registry.security.mode() != SecurityMode::Off
-    }
-
-    /// Returns the identity of a subscribed framework.
-    pub(super) fn framework_subject(&self, id: &FrameworkId) -> Subject {
-        if let Some(name) = id.as_str().strip_prefix(DRIVER_FRAMEWORK_PREFIX) {
-            let names = [Some(name), name.rsplit_once(".r").map(|(base, _)| base)];
-            let mut drivers = names.into_iter().flatten().filter_map(|name| self.registry.driver(name));
-            let driver = match parse_child_framework(id.as_str()) {
-                Some(child) => self.registry.find_driver_or_parent(child),
-                None => drivers.find(|driver| driver.framework_id == id.as_str()),
-            };
-            if let Some(owner) = driver.and_then(|driver| driver.principal()) {
-                return Subject::authenticated(Some(owner));
-            }
-        }
-
-        let stream = self.frameworks.get(id).and_then(|session| session.stream.as_ref());
-        stream.map(|stream| stream.subject.clone()).unwrap_or_default()
-    }
-
-    /// Authorizes and audits a request about the `kind` of object with this `name`.
-    pub(super) fn authorize(
-        &mut self,
-        subject: &Subject,
-        (kind, name): (&str, &str),
-        requirements: &[Requirement<'_>],
-    ) -> Result<(), Rejection> {
-        let threshold = if self.has_access_policy() { Verdict::Allow } else { Verdict::Deny };
-        let event = subject.review(&self.config, &self.registry, requirements, threshold);
-        event.map_or(Ok(()), |event| self.enforce(event.about(kind, name)))
-    }
-
-    /// Authorizes a subscription to these roles.
-    pub(super) fn authorize_roles(
-        &mut self,
-        subject: &Subject,
-        info: &v1::FrameworkInfo,
-        roles: &[String],
-    ) -> Result<(), Rejection> {
-        let objects =
-            roles.iter().map(|role| Object::role(role)).chain(roles.is_empty().then_some(Object::ANY));
-        let requirements: Vec<_> = objects.map(|object| (Action::RegisterFrameworks, object)).collect();
-        self.authorize(subject, ("framework", info.name()), &requirements)
-    }
-
-    /// Authorizes the launch of a task and its executor. Allowed launches are too frequent to audit.
-    pub(super) fn authorize_task(
-        &mut self,
-        state: &AcceptState,
-        task: &v1::TaskInfo,
-    ) -> Result<(), Rejection> {
-        if self.config.root_submissions && !self.has_access_policy() {
-            return Ok(());
-        }
-        let user = state.record.info.as_ref().map_or("", v1::FrameworkInfo::user);
-        let requirements = task_requirements(task, Object { user: Some(user), ..Object::role(&state.role) });
-        let event = state.subject.review(&self.config, &self.registry, &requirements, Verdict::WouldDeny);
-        event.map_or(Ok(()), |event| self.enforce(event.about("framework", state.framework.as_str())))
-    }
-
-    /// Disconnects a framework whose user was revoked, so that it holds no offers. Returns whether it did.
-    pub(super) fn disconnect_if_revoked(&mut self, id: &FrameworkId) -> bool {
-        let Some(connection) = self.framework_stream(id) else { return false };
-        let is_revoked = self.framework_subject(id).authorizer(&self.config, &self.registry).is_revoked();
-        if is_revoked {
-            self.deactivate_framework(id);
-            self.close_with_error(connection, "the framework's user has been revoked");
-            self.disconnect_framework(id);
-        }
-        is_revoked
-    }
-
-    fn enforce(&mut self, event: AuditEvent) -> Result<(), Rejection> {
-        let result = match event.verdict {
-            Verdict::Deny => Err(Rejection::with_kind(RejectionKind::Forbidden, event.to_string())),
-            Verdict::Allow | Verdict::WouldDeny => Ok(()),
+/// Returns the identity of a subscribed framework.
+pub(super) fn framework_subject(cx: &Context, id: &FrameworkId) -> Subject {
+    if let Some(name) = id.as_str().strip_prefix(DRIVER_FRAMEWORK_PREFIX) {
+        let names = [Some(name), name.rsplit_once(".r").map(|(base, _)| base)];
+        let mut drivers = names.into_iter().flatten().filter_map(|name| cx.registry.driver(name));
+        let driver = match parse_child_framework(id.as_str()) {
+            Some(child) => cx.registry.find_driver_or_parent(child),
+            None => drivers.find(|driver| driver.framework_id == id.as_str()),
         };
-
-        // A denial that repeats the previous one is audited only once per interval.
-        if event.verdict != Verdict::Allow {
-            let now_ms = self.now.cluster_ms;
-            if self.last_denial.as_ref().is_some_and(|(last, until_ms)| *last == event && now_ms < *until_ms)
-            {
-                return result;
-            }
-            self.last_denial = Some((event.clone(), now_ms + REPEATED_DENIAL_INTERVAL_MS));
+        if let Some(owner) = driver.and_then(|driver| driver.principal()) {
+            return Subject::authenticated(Some(owner));
         }
-
-        self.effects.push(Effect::Audit(Box::new(event)));
-        result
     }
+
+    let stream = cx.frameworks.get(id).and_then(|session| session.stream.as_ref());
+    stream.map(|stream| stream.subject.clone()).unwrap_or_default()
+}
+
+/// Authorizes and audits a request about the `kind` of object with this `name`.
+pub(super) fn authorize(
+    cx: &Context,
+    out: &mut Outbox,
+    subject: &Subject,
+    (kind, name): (&str, &str),
+    requirements: &[Requirement<'_>],
+) -> Result<(), Rejection> {
+    let threshold = if cx.has_access_policy() { Verdict::Allow } else { Verdict::Deny };
+    let event = subject.review(&cx.config, &cx.registry, requirements, threshold);
+    event.map_or(Ok(()), |event| out.enforce(cx, event.about(kind, name)))
+}
+
+/// Authorizes a subscription to these roles.
+pub(super) fn authorize_roles(
+    cx: &Context,
+    out: &mut Outbox,
+    subject: &Subject,
+    info: &v1::FrameworkInfo,
+    roles: &[String],
+) -> Result<(), Rejection> {
+    let objects = roles.iter().map(|role| Object::role(role)).chain(roles.is_empty().then_some(Object::ANY));
+    let requirements: Vec<_> = objects.map(|object| (Action::RegisterFrameworks, object)).collect();
+    authorize(cx, out, subject, ("framework", info.name()), &requirements)
+}
+
+/// Authorizes the launch of a task and its executor. Allowed launches are too frequent to audit.
+pub(super) fn authorize_task(
+    cx: &Context,
+    out: &mut Outbox,
+    state: &AcceptState,
+    task: &v1::TaskInfo,
+) -> Result<(), Rejection> {
+    if cx.config.root_submissions && !cx.has_access_policy() {
+        return Ok(());
+    }
+    let user = state.record.info.as_ref().map_or("", v1::FrameworkInfo::user);
+    let requirements = task_requirements(task, Object { user: Some(user), ..Object::role(&state.role) });
+    let event = state.subject.review(&cx.config, &cx.registry, &requirements, Verdict::WouldDeny);
+    event.map_or(Ok(()), |event| out.enforce(cx, event.about("framework", state.framework.as_str())))
 }

@@ -1,174 +1,130 @@
-//! The `Master` state machine: its state, its single entry point `handle`, and helpers for emitting effects.
+//! The `Master` state machine: owns the parts, and routes each input to the handlers in `core/`.
 //!
 //! One call of `handle` is a *turn*. Long work is split across turns to keep their latency low.
 
+mod accept;
+mod agents;
+mod fleet;
+mod frameworks;
+mod health;
+mod invariants;
+mod leadership;
+mod offers;
+mod operator;
+mod outcomes;
+mod queue;
+mod registration;
+mod supervision;
+mod tasks;
+mod updates;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 
+use self::leadership::Phase;
 use super::agents::display_state::OperationIndex;
 use super::agents::impairment::RoundSchedule;
 use super::agents::reregistration::Reregistrations;
-use super::agents::session::AgentSession;
 use super::agents::suspicion::FailureDetector;
 use super::config::Config;
+use super::context::Context;
 use super::drivers::Supervisor;
 use super::drivers::route_claims::RouteClaimState;
-use super::effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};
+use super::effect::Effect;
 use super::fleet::Fleet;
-use super::frameworks::session::FrameworkSession;
-use super::frameworks::warnings::Warnings;
+use super::fleet::removal_limiter::RemovalLimiter;
+use super::fleet::silence::SilenceDetector;
 use super::id_generator::IdGenerator;
-use super::input::{ConnectionId, Input, MasterIdentity, Now, RequestId};
-use super::leadership::election::Phase;
-use super::leadership::standby::Warmup;
+use super::input::{ConnectionId, Input, Now, RequestId};
 use super::local_view::LocalView;
 use super::metrics::AllocationRun;
-use super::offers::lifecycle::OfferTable;
+use super::offers::accept::LargeTasks;
+use super::offers::operations::OperationStatuses;
 use super::offers::usage::UsageTracker;
 use super::operator::settings::AppliedSettings;
-use super::proposals::ProposalTable;
+use super::outbox::{Outbox, Peer};
+use super::proposals::Pending;
 use super::queue::Queue;
+use super::standby::Warmup;
 use super::tasks::backlog::LaunchBacklog;
+use super::tasks::kill::LostKills;
 use super::tasks::reconcile::ReconcileQueue;
-use super::tasks::reports::ReportBatcher;
-use super::timers::{Timer, Timers};
-use crate::allocator::Allocator;
-use crate::authorization::AuditEvent;
-use crate::ids::{AgentId, FrameworkId, TaskKey};
-use crate::judge::Judge;
-use crate::registry::{OperationKey, Registry};
-use crate::validation::RejectionKind;
+use super::timers::Timer;
+use crate::ids::AgentId;
+use crate::registry::Registry;
 
 /// Maximum number of timers handled in one turn. Thousands may be due at once.
 const MAX_TIMERS_PER_TURN: usize = 512;
 
-/// The client at the other end of an event stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Peer {
-    Framework(FrameworkId),
-    Agent(AgentId),
-}
-
-/// The master's state machine, free of I/O.
+/// The master's state machine, free of I/O. Only tests read its fields from outside this module.
 #[derive(Debug)]
 pub struct Master {
-    pub(super) config: Config,
-    pub(super) now: Now,
-    pub(super) phase: Phase,
-    pub(super) registry: Registry,
-    pub(super) identity: MasterIdentity,
-    pub(super) id_generator: IdGenerator,
-    pub(super) next_framework_id: u64,
-    pub(super) next_agent_id: u64,
-    pub(super) proposals: ProposalTable,
-    pub(super) connections: BTreeMap<ConnectionId, Peer>,
-    pub(super) frameworks: BTreeMap<FrameworkId, FrameworkSession>,
-    pub(super) agents: BTreeMap<AgentId, AgentSession>,
-    /// Agent re-registrations in progress, and the master addresses.
-    pub(super) reregistrations: Reregistrations,
-    /// Pending reconciliation requests.
-    pub(super) reconcile_queue: ReconcileQueue,
+    pub(super) cx: Context,
+    pub(super) out: Outbox,
+    phase: Phase,
+    id_generator: IdGenerator,
+    pub(super) warmup: Warmup,
+    reregistrations: Reregistrations,
+    operation_index: OperationIndex,
+    failure_detector: FailureDetector,
+    judge_schedule: RoundSchedule,
+    silence: SilenceDetector,
+    removals: RemovalLimiter,
+    fleet: Fleet,
+    pub(super) usage: UsageTracker,
+    settings: AppliedSettings,
+    allocation_run: AllocationRun,
+    queue: Queue,
+    operation_statuses: OperationStatuses,
+    backlog: LaunchBacklog,
+    large_tasks: LargeTasks,
+    lost_kills: LostKills,
+    reconcile_queue: ReconcileQueue,
+    supervisor: Supervisor,
+    route_claims: RouteClaimState,
     /// Agent IDs by boot ID for uncommitted registrations, so that an agent that misses the response is not admitted
     /// twice.
-    pub(super) pending_boot_ids: BTreeMap<String, AgentId>,
-    /// Earliest time to mark the next agent unreachable. After a leader change agents are marked one at a time.
-    pub(super) next_unreachable_ms: u64,
-    /// Number of agents postponed since `next_unreachable_ms` was last set.
-    pub(super) postponed_agents: u64,
-    pub(super) offers: OfferTable,
-    pub(super) allocator: Allocator,
-    pub(super) queue: Queue,
-    pub(super) warmup: Warmup,
-    pub(super) settings: AppliedSettings,
-    /// Whether the wait for agents that quotas require after a leader change is over, so that offers can be made.
-    pub(super) quota_recovered: bool,
-    pub(super) usage: UsageTracker,
-    pub(super) reports: ReportBatcher,
-    pub(super) backlog: LaunchBacklog,
-    pub(super) timers: Timers,
-    pub(super) supervisor: Supervisor,
-    pub(super) route_claims: RouteClaimState,
-    pub(super) failure_detector: FailureDetector,
-    pub(super) judge: Judge,
-    pub(super) judge_schedule: RoundSchedule,
-    /// Warnings about the parts of the current call that have no effect.
-    pub(super) warnings: Warnings,
-    pub(super) fleet: Fleet,
-    /// Requests that wait for a commit.
-    pub(super) pending_requests: BTreeSet<RequestId>,
-    /// Tasks too large for the log, kept until their agent has accepted them.
-    pub(super) large_tasks: BTreeMap<TaskKey, v1::TaskInfo>,
-    pub(super) view: LocalView,
-    /// Current retry backoff of each operation status that was sent and not acknowledged.
-    pub(super) operation_backoffs: BTreeMap<OperationKey, u64>,
-    /// Display-only state sent to agents.
-    pub(super) operation_index: OperationIndex,
-    pub(super) allocation_armed: bool,
-    pub(super) allocation_run: AllocationRun,
-    pub(super) reports_armed: bool,
+    pending_boot_ids: BTreeMap<String, AgentId>,
     /// Agents that sent UNREGISTER and whose removal is not committed yet.
-    pub(super) unregistering: BTreeSet<AgentId>,
+    unregistering: BTreeSet<AgentId>,
+    allocation_armed: bool,
+    reports_armed: bool,
     /// Whether the outcome of any proposal of this leadership is unknown.
-    pub(super) has_unknown_outcome: bool,
-    /// The last audited denial, and the time until which repetitions of it are not audited.
-    pub(super) last_denial: Option<(AuditEvent, u64)>,
-    wake_at_ms: Option<u64>,
-    pub(super) effects: Vec<Effect>,
+    has_unknown_outcome: bool,
 }
 
 impl Master {
     pub fn new(config: Config) -> Self {
-        let allocator = Allocator::with_options(0, config.allocator.clone());
         Self {
-            config,
-            now: Now::default(),
+            cx: Context::new(config),
+            out: Outbox::default(),
             phase: Phase::Idle,
-            registry: Registry::default(),
-            identity: MasterIdentity::default(),
             id_generator: IdGenerator::new([0; 32]),
-            next_framework_id: 0,
-            next_agent_id: 0,
-            proposals: ProposalTable::default(),
-            connections: BTreeMap::new(),
-            frameworks: BTreeMap::new(),
-            agents: BTreeMap::new(),
-            reregistrations: Reregistrations::default(),
-            reconcile_queue: ReconcileQueue::default(),
-            pending_boot_ids: BTreeMap::new(),
-            next_unreachable_ms: 0,
-            postponed_agents: 0,
-            offers: OfferTable::default(),
-            allocator,
-            queue: Queue::default(),
             warmup: Warmup::cold(),
-            settings: AppliedSettings::default(),
-            quota_recovered: false,
+            reregistrations: Reregistrations::default(),
+            operation_index: OperationIndex::default(),
+            failure_detector: FailureDetector::default(),
+            judge_schedule: RoundSchedule::default(),
+            silence: SilenceDetector::default(),
+            removals: RemovalLimiter::default(),
+            fleet: Fleet::default(),
             usage: UsageTracker::default(),
-            reports: ReportBatcher::default(),
+            settings: AppliedSettings::default(),
+            allocation_run: AllocationRun::default(),
+            queue: Queue::default(),
+            operation_statuses: OperationStatuses::default(),
             backlog: LaunchBacklog::default(),
-            timers: Timers::default(),
+            large_tasks: LargeTasks::default(),
+            lost_kills: LostKills::default(),
+            reconcile_queue: ReconcileQueue::default(),
             supervisor: Supervisor::default(),
             route_claims: RouteClaimState::Due { at_ms: 0 },
-            failure_detector: FailureDetector::default(),
-            judge: Judge::default(),
-            judge_schedule: RoundSchedule::default(),
-            warnings: Warnings::default(),
-            fleet: Fleet::default(),
-            pending_requests: BTreeSet::new(),
-            large_tasks: BTreeMap::new(),
-            view: LocalView::default(),
-            operation_backoffs: BTreeMap::new(),
-            operation_index: OperationIndex::default(),
-            allocation_armed: false,
-            allocation_run: AllocationRun::default(),
-            reports_armed: false,
+            pending_boot_ids: BTreeMap::new(),
             unregistering: BTreeSet::new(),
+            allocation_armed: false,
+            reports_armed: false,
             has_unknown_outcome: false,
-            last_denial: None,
-            wake_at_ms: None,
-            effects: Vec::new(),
         }
     }
 
@@ -177,12 +133,12 @@ impl Master {
         // Cluster time is monotonic within a leadership, even if the caller's clock is not.
         let cluster_ms = match input {
             Input::Elected { .. } => now.cluster_ms,
-            _ => self.now.cluster_ms.max(now.cluster_ms),
+            _ => self.cx.now.cluster_ms.max(now.cluster_ms),
         };
-        self.now = Now { cluster_ms, wall_ms: now.wall_ms };
+        self.cx.now = Now { cluster_ms, wall_ms: now.wall_ms };
 
         let ticked = matches!(input, Input::Tick);
-        std::mem::swap(&mut self.effects, effects);
+        self.out.swap_effects(effects);
         self.dispatch(input);
         self.end_turn(ticked, effects);
     }
@@ -196,8 +152,8 @@ impl Master {
         principal: Option<&str>,
         effects: &mut Vec<Effect>,
     ) {
-        self.now = Now { cluster_ms: self.now.cluster_ms.max(now.cluster_ms), wall_ms: now.wall_ms };
-        std::mem::swap(&mut self.effects, effects);
+        self.cx.now = Now { cluster_ms: self.cx.now.cluster_ms.max(now.cluster_ms), wall_ms: now.wall_ms };
+        self.out.swap_effects(effects);
         for (request, call) in calls {
             self.on_call(request, stream_id, call, principal);
         }
@@ -207,8 +163,8 @@ impl Master {
     fn end_turn(&mut self, ticked: bool, effects: &mut Vec<Effect>) {
         self.run_timers();
         self.finish_turn();
-        self.request_wakeup(ticked);
-        std::mem::swap(&mut self.effects, effects);
+        self.out.request_wakeup(ticked);
+        self.out.swap_effects(effects);
     }
 
     /// Returns whether this master is the leader and its `TakeLead` has been applied.
@@ -218,17 +174,17 @@ impl Master {
 
     /// Replaces the rules of `--acls`, for this and every later leadership.
     pub fn set_acls(&mut self, acls: std::sync::Arc<crate::authorization::Acls>) {
-        self.config.acls = Some(acls);
+        self.cx.config.acls = Some(acls);
     }
 
     /// Returns a snapshot of the leader-local state, in constant time.
     pub fn local_view(&self) -> LocalView {
-        self.view.clone()
+        self.out.view.clone()
     }
 
     /// Returns the registry on which this master bases its decisions.
     pub fn registry(&self) -> &Registry {
-        &self.registry
+        &self.cx.registry
     }
 
     fn dispatch(&mut self, input: Input) {
@@ -261,7 +217,7 @@ impl Master {
                 self.on_operator(request, call, principal.as_deref(), driver_token.as_deref());
             }
             Input::Whitelist(hosts) => {
-                self.allocator.set_whitelist(hosts);
+                self.cx.allocator.set_whitelist(hosts);
                 self.queue.mark_changed();
             }
             Input::VoterLevel(level) => self.on_voter_level(level),
@@ -272,7 +228,7 @@ impl Master {
     }
 
     fn on_connection_closed(&mut self, connection: ConnectionId) {
-        match self.connections.remove(&connection) {
+        match self.out.connections.remove(&connection) {
             Some(Peer::Framework(id)) => self.on_framework_stream_closed(&id, connection),
             Some(Peer::Agent(id)) => self.on_agent_stream_closed(&id, connection),
             None => {}
@@ -289,12 +245,12 @@ impl Master {
     fn run_timers(&mut self) {
         // Timers beyond the limit stay due, so the next turn follows immediately.
         for _ in 0..MAX_TIMERS_PER_TURN {
-            let Some(timer) = self.timers.pop(self.now.cluster_ms) else { return };
+            let Some(timer) = self.out.timers.pop(self.cx.now.cluster_ms) else { return };
             match timer {
                 Timer::TakeLead => self.propose_take_lead(),
                 _ if !self.is_serving() => {}
                 Timer::Heartbeat(connection) => self.on_heartbeat_timer(connection),
-                Timer::IdClaim(key) => self.on_id_claim_timeout(&key),
+                Timer::IdClaim(key) => _ = self.out.view.id_claims.remove(&*key),
                 Timer::Ping(connection) => self.on_ping_timer(connection),
                 Timer::FullStateTimeout(connection) => self.on_full_state_timeout(connection),
                 Timer::Reregistrations => self.on_reregistration_timer(),
@@ -309,12 +265,16 @@ impl Master {
                 Timer::CatchUp => self.continue_catch_up(),
                 Timer::FilterExpiry => self.expire_filters(),
                 Timer::Framework(id) => self.on_framework_deadline(&id),
-                Timer::Agent(id) => self.on_agent_deadline(&id),
+                Timer::Agent(id) => {
+                    if self.removals.check_deadline(&self.cx, &mut self.out, &id) {
+                        self.schedule_unreachable(&id);
+                    }
+                }
                 Timer::Suspicion => self.on_suspicion_timer(),
                 Timer::Judge => self.on_judge_timer(),
                 Timer::Retry => self.retry_proposals(),
                 Timer::Fleet(timer) => self.on_fleet_timer(timer),
-                Timer::Operation(key) => self.retry_operation_status(&key),
+                Timer::Operation(key) => self.operation_statuses.retry(&self.cx, &mut self.out, &key),
                 Timer::Supervisor => self.with_supervisor(|supervisor, cx| supervisor.tick(cx)),
             }
         }
@@ -327,67 +287,18 @@ impl Master {
         }
 
         self.sync_usage();
-        self.apply_backpressure();
+        let window_bytes = self.cx.config.launch_window_bytes;
+        if self.backlog.apply_backpressure(&mut self.cx.allocator, self.cx.now.cluster_ms, window_bytes) {
+            self.queue.mark_changed();
+        }
         self.arm_allocation();
         self.update_allocator_gauges();
-        self.sync_route_claims();
-
-        if let Some(at_ms) = self.supervisor.next_deadline(&self.registry) {
-            self.timers.arm(at_ms.max(self.now.cluster_ms + 1), Timer::Supervisor);
+        if let Some(operation) = self.route_claims.plan_change(&self.cx) {
+            self.propose(operation, Pending::RouteClaims);
         }
-    }
 
-    fn request_wakeup(&mut self, ticked: bool) {
-        let next = self.timers.next_ms();
-        if let Some(cluster_ms) = next
-            && (ticked || next != self.wake_at_ms)
-        {
-            self.effects.push(Effect::WakeAt { cluster_ms });
+        if let Some(at_ms) = self.supervisor.next_deadline(&self.cx.registry) {
+            self.out.timers.arm(at_ms.max(self.cx.now.cluster_ms + 1), Timer::Supervisor);
         }
-        self.wake_at_ms = next;
-    }
-
-    pub(super) fn send_to_framework(&mut self, connection: ConnectionId, event: v1::scheduler::Event) {
-        self.effects.push(Effect::ToFramework { connection, event });
-    }
-
-    /// Sends an event to an agent, stamped with the link format and epoch, if the agent is registered with this master.
-    pub(super) fn send_to_agent(&mut self, agent: &AgentId, event: agent_link::Event) {
-        if let Some(connection) = self.agents.get(agent).and_then(AgentSession::registered) {
-            self.send_on_agent_stream(connection, event);
-        }
-    }
-
-    pub(super) fn send_on_agent_stream(&mut self, connection: ConnectionId, mut event: agent_link::Event) {
-        event.format = Some(crate::validation::AGENT_LINK_FORMAT);
-        event.epoch = Some(self.registry.epoch);
-        self.effects.push(Effect::ToAgent { connection, event });
-    }
-
-    pub(super) fn close(&mut self, connection: ConnectionId) {
-        self.connections.remove(&connection);
-        self.effects.push(Effect::Close { connection });
-    }
-
-    pub(super) fn reply(&mut self, request: RequestId, reply: Reply) {
-        self.pending_requests.remove(&request);
-        self.effects.push(Effect::Reply { request, reply });
-    }
-
-    pub(super) fn reject(&mut self, request: RequestId, kind: RejectionKind, reason: impl Into<String>) {
-        self.reply(request, Reply::Rejected { kind, reason: reason.into() });
-    }
-
-    pub(super) fn notify_changed(&mut self, change: LocalChange) {
-        self.effects.push(Effect::Changed(change));
-    }
-
-    pub(super) fn log(
-        &mut self,
-        level: LogLevel,
-        message: &'static str,
-        fields: Vec<(&'static str, String)>,
-    ) {
-        self.effects.push(Effect::Log(LogEvent { level, message, fields }));
     }
 }

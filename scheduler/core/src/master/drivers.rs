@@ -17,10 +17,10 @@
 //! `Master` owns one `Supervisor`, passes it a `Context` on each call and performs the resulting `Request`s in order.
 
 mod calls;
-mod children;
+pub(super) mod children;
 mod launch;
 mod lease;
-mod ownership;
+pub(super) mod ownership;
 mod policy;
 mod reconcile;
 pub(super) mod relocation;
@@ -312,7 +312,7 @@ impl Supervisor {
         let Some(record) = cx.registry.driver(driver).cloned() else { return };
         if self.in_flight.contains(driver)
             || !launch::needs_resources(&record)
-            || ownership::launch_denial(cx, &record).is_some()
+            || ownership::authorize_launch(cx, &record).is_err()
         {
             return;
         }

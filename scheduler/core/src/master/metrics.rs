@@ -9,7 +9,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use tepui_proto::v1::offer::operation::Type;
 
-use super::core::Master;
+use super::context::Context;
+use super::outbox::Outbox;
 
 /// Metrics of the current leadership. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,34 +59,30 @@ pub(crate) struct AllocationRun {
     started: bool,
 }
 
-impl Master {
+impl AllocationRun {
     /// Records that an allocation run is needed.
-    pub(super) fn record_allocation_request(&mut self) {
-        self.allocation_run.requested_ms.get_or_insert(self.now.cluster_ms);
+    pub(super) fn record_allocation_request(&mut self, cx: &Context) {
+        self.requested_ms.get_or_insert(cx.now.cluster_ms);
     }
 
     /// Records a planned slice. `more` is true if the run continues.
-    pub(super) fn record_allocation_slice(&mut self, more: bool) {
-        let now_ms = self.now.cluster_ms;
-        let metrics = &mut self.view.metrics.allocation;
+    pub(super) fn record_allocation_slice(&mut self, cx: &Context, out: &mut Outbox, more: bool) {
+        let now_ms = cx.now.cluster_ms;
+        let metrics = &mut out.view.metrics.allocation;
         metrics.slices += 1;
 
-        if !self.allocation_run.started {
-            self.allocation_run.started = true;
-            metrics.latency_ms = now_ms.saturating_sub(self.allocation_run.requested_ms.unwrap_or(now_ms));
+        if !self.started {
+            self.started = true;
+            metrics.latency_ms = now_ms.saturating_sub(self.requested_ms.unwrap_or(now_ms));
         }
         if !more {
             metrics.runs += 1;
-            self.allocation_run = AllocationRun::default();
+            *self = AllocationRun::default();
         }
     }
+}
 
-    /// Copies the allocator's gauges into the local view.
-    pub(super) fn update_allocator_gauges(&mut self) {
-        self.view.metrics.filters = self.allocator.active_filters();
-        self.view.metrics.allocation.waiting = self.allocator.pending_agents();
-    }
-
+impl LeaderMetrics {
     pub(super) fn count_operation_proposed(&mut self, kind: Type) {
         let metrics = self.operation_metrics(kind);
         metrics.total += 1;
@@ -109,11 +106,6 @@ impl Master {
     }
 
     fn operation_metrics(&mut self, kind: Type) -> &mut OperationMetrics {
-        self.view.metrics.operations.entry(kind as i32).or_default()
-    }
-
-    /// Returns the allocation metrics. Takes constant time, so the runtime may call it after each input.
-    pub fn allocation_metrics(&self) -> AllocationMetrics {
-        self.view.metrics.allocation
+        self.operations.entry(kind as i32).or_default()
     }
 }

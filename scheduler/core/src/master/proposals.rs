@@ -7,9 +7,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
 use super::access::Subject;
-use super::core::Master;
 use super::drivers::ProposalTag;
-use super::effect::Effect;
 use super::fleet::FleetPending;
 use super::input::{ConnectionId, ProposalId, RequestId};
 use super::offers::fixed_ports::PortClaim;
@@ -17,7 +15,14 @@ use super::offers::reservation_quota::ConsumptionChange;
 use super::operator::stores::StoreCall;
 use super::tasks::reports::ReportBatch;
 use crate::ids::{self, AgentId, ExecutorId, FrameworkId, TaskKey};
-use crate::registry::{Envelope, Operation};
+use crate::registry::Operation;
+use crate::validation::Rejection;
+
+/// Delay before a failed proposal is retried.
+pub(super) const RETRY_DELAY_MS: u64 = 500;
+
+/// A part's decision to change the registry.
+pub(crate) type Proposal = (Operation, Pending);
 
 /// The purpose of a proposal.
 #[derive(Debug)]
@@ -36,8 +41,8 @@ pub(crate) enum Pending {
     /// Weights or quotas, set by an operator.
     Settings {
         request: RequestId,
-        /// Error message to use if the guarantees turn out to exceed the cluster's capacity.
-        overcommit_error: Option<String>,
+        /// The error to use if the guarantees turn out to exceed the cluster's capacity.
+        overcommit_error: Option<Rejection>,
     },
     /// A role's policy, a queued request or the removal of a driver.
     Stores {
@@ -246,37 +251,10 @@ impl ProposalTable {
         let keys = self.tasks.range(first..).map(|(key, _)| key);
         keys.take_while(|key| key.framework == *framework).cloned().collect()
     }
-}
 
-impl Master {
-    /// Proposes an operation. Pending agent reports are proposed first, so that it follows them in the log.
-    pub(super) fn propose(&mut self, operation: Operation, pending: Pending) {
-        if !matches!(
-            operation,
-            Operation::Observe(_)
-                | Operation::TakeLead(_)
-                | Operation::Tick(_)
-                | Operation::ConsistencyCheck(_)
-        ) {
-            self.propose_reports();
-        }
-
-        self.proposals.last_id += 1;
-        self.proposals.proposed_ms = self.now.cluster_ms;
-        let proposal = self.proposals.last_id;
-        if let Pending::Launch(launch) = &pending {
-            self.backlog.on_proposed(proposal, launch);
-        }
-        self.proposals.insert(proposal, pending);
-
-        let envelope = Envelope {
-            epoch: self.registry.epoch,
-            cluster_ms: self.now.cluster_ms,
-            wall_ms: self.now.wall_ms,
-            proposal,
-            node_id: self.identity.node_id,
-            operation: Some(operation),
-        };
-        self.effects.push(Effect::Propose { proposal, envelope: Box::new(envelope) });
+    pub(super) fn issue_id(&mut self, now_ms: u64) -> ProposalId {
+        self.last_id += 1;
+        self.proposed_ms = now_ms;
+        self.last_id
     }
 }

@@ -67,24 +67,33 @@ pub(super) fn check_volumes(field: &str, list: &[Resource]) -> Result<(), Reject
     Ok(())
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ContainerPathError {
+    #[error("is absolute: it must be relative to the sandbox")]
+    Absolute,
+    #[error("is empty or refers to the sandbox itself")]
+    Empty,
+    #[error("contains '..'")]
+    ParentComponent,
+    #[error("is not a valid path: it has a zero byte or a component over 255 bytes")]
+    Malformed,
+}
+
 /// Checks that a new volume's `container_path` is strictly inside the sandbox. Otherwise no task could use the volume.
-///
-/// # Errors
-/// Returns a message fragment that describes the problem.
-pub(super) fn check_container_path(container_path: &str) -> Result<(), &'static str> {
+pub(super) fn check_container_path(container_path: &str) -> Result<(), ContainerPathError> {
     if container_path.starts_with('/') {
-        return Err("is absolute: it must be relative to the sandbox");
+        return Err(ContainerPathError::Absolute);
     }
 
     let parts = || container_path.split('/').filter(|part| !part.is_empty() && *part != ".");
     if parts().next().is_none() {
-        return Err("is empty or refers to the sandbox itself");
+        return Err(ContainerPathError::Empty);
     }
     if parts().any(|part| part == "..") {
-        return Err("contains '..'");
+        return Err(ContainerPathError::ParentComponent);
     }
     if container_path.contains('\0') || parts().any(|part| part.len() > MAX_COMPONENT_BYTES) {
-        return Err("is not a valid path: it has a zero byte or a component over 255 bytes");
+        return Err(ContainerPathError::Malformed);
     }
     Ok(())
 }

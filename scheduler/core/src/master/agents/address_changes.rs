@@ -13,8 +13,7 @@ use tepui_proto::text::truncate;
 use super::registration::RegistrationError;
 use super::session::AgentSession;
 use crate::ids::AgentId;
-use crate::master::core::Master;
-use crate::master::timers::Timer;
+use crate::master::{Context, Outbox, Timer};
 use crate::registry::AgentRecord;
 
 /// A claim expires this long after its last registration. By default, agents retry within seconds.
@@ -35,73 +34,68 @@ pub struct IdClaim {
     pub is_duplicate: bool,
 }
 
-impl Master {
-    /// Rejects a registration while another address holds the agent's ID.
-    pub(super) fn validate_address(
-        &mut self,
-        id: &AgentId,
-        request: &Register,
-    ) -> Result<(), RegistrationError> {
-        let ip = request.ip();
-        let Some(record) = self.registry.agents.get(id) else { return Ok(()) };
-        if record.ip.is_empty() || ip.is_empty() || record.ip == ip {
-            return Ok(());
-        }
-
-        let key = (id.clone(), truncate(ip, MAX_TEXT_BYTES).into_owned());
-        let is_duplicate = self.view.id_claims.get(&key).is_some_and(|claim| claim.is_duplicate);
-        if !is_duplicate && !self.holds_its_id(id, record) {
-            self.view.id_claims.remove(&key);
-            return Ok(());
-        }
-
-        let holder = record.ip.clone();
-        let claimant = ip.to_owned();
-        if self.record_id_claim(key, request.boot_id()) {
-            Err(RegistrationError::Duplicate { holder, claimant })
-        } else {
-            Err(RegistrationError::IdInUse { holder, claimant })
-        }
+/// Rejects a registration while another address holds the agent's ID.
+pub(crate) fn validate_address(
+    cx: &Context,
+    out: &mut Outbox,
+    id: &AgentId,
+    request: &Register,
+) -> Result<(), RegistrationError> {
+    let ip = request.ip();
+    let Some(record) = cx.registry.agents.get(id) else { return Ok(()) };
+    if record.ip.is_empty() || ip.is_empty() || record.ip == ip {
+        return Ok(());
     }
 
-    pub(crate) fn on_id_claim_timeout(&mut self, key: &(AgentId, String)) {
-        self.view.id_claims.remove(key);
+    let key = (id.clone(), truncate(ip, MAX_TEXT_BYTES).into_owned());
+    let is_duplicate = out.view.id_claims.get(&key).is_some_and(|claim| claim.is_duplicate);
+    if !is_duplicate && !holds_its_id(cx, id, record) {
+        out.view.id_claims.remove(&key);
+        return Ok(());
     }
 
-    /// Records a rejected attempt, and returns whether the claimant is a duplicate.
-    fn record_id_claim(&mut self, key: (AgentId, String), boot_id: &str) -> bool {
-        let now_ms = self.now.cluster_ms;
-        let boot_id = truncate(boot_id, MAX_TEXT_BYTES).into_owned();
-        let mut claim = match self.view.id_claims.get(&key) {
-            Some(claim) if claim.is_duplicate || claim.boot_id == boot_id => claim.clone(),
-            None if self.view.id_claims.len() >= MAX_CLAIMS => return false,
-            // Between two of its processes, the claimant's host may have been the one at the registered address.
-            Some(_) | None => IdClaim { boot_id, since_ms: now_ms, is_duplicate: false },
-        };
+    let holder = record.ip.clone();
+    let claimant = ip.to_owned();
+    if record_id_claim(cx, out, key, request.boot_id()) {
+        Err(RegistrationError::Duplicate { holder, claimant })
+    } else {
+        Err(RegistrationError::IdInUse { holder, claimant })
+    }
+}
 
-        // An earlier call may be a delayed one, which the claimant sent before it moved.
-        let conclusive_from_ms = claim.since_ms.saturating_add(self.config.agent_ping_interval_ms);
-        let holder = self.agents.get(&key.0).filter(|session| session.registered().is_some());
-        if holder.is_some_and(|session| session.last_call_ms >= conclusive_from_ms) {
-            claim.is_duplicate = true;
-        }
+/// Records a rejected attempt, and returns whether the claimant is a duplicate.
+fn record_id_claim(cx: &Context, out: &mut Outbox, key: (AgentId, String), boot_id: &str) -> bool {
+    let now_ms = cx.now.cluster_ms;
+    let boot_id = truncate(boot_id, MAX_TEXT_BYTES).into_owned();
+    let mut claim = match out.view.id_claims.get(&key) {
+        Some(claim) if claim.is_duplicate || claim.boot_id == boot_id => claim.clone(),
+        None if out.view.id_claims.len() >= MAX_CLAIMS => return false,
+        // Between two of its processes, the claimant's host may have been the one at the registered address.
+        Some(_) | None => IdClaim { boot_id, since_ms: now_ms, is_duplicate: false },
+    };
 
-        let is_duplicate = claim.is_duplicate;
-        self.view.id_claims.insert(key.clone(), claim);
-        self.timers.arm(now_ms + CLAIM_TIMEOUT_MS, Timer::IdClaim(Box::new(key)));
-        is_duplicate
+    // An earlier call may be a delayed one, which the claimant sent before it moved.
+    let conclusive_from_ms = claim.since_ms.saturating_add(cx.config.agent_ping_interval_ms);
+    let holder = cx.agents.get(&key.0).filter(|session| session.registered().is_some());
+    if holder.is_some_and(|session| session.last_call_ms >= conclusive_from_ms) {
+        claim.is_duplicate = true;
     }
 
-    /// An agent has one ping interval to answer a ping, or to return after a broken connection or a leader change. That
-    /// leaves a host with a new address time to register before its tasks are lost.
-    fn holds_its_id(&self, id: &AgentId, record: &AgentRecord) -> bool {
-        let is_silent = self.agents.get(id).is_some_and(AgentSession::has_missed_ping);
-        if is_silent || record.unreachable_ms.is_some() {
-            return false;
-        }
+    let is_duplicate = claim.is_duplicate;
+    out.view.id_claims.insert(key.clone(), claim);
+    out.timers.arm(now_ms + CLAIM_TIMEOUT_MS, Timer::IdClaim(Box::new(key)));
+    is_duplicate
+}
 
-        let absent_since_ms = record.disconnected_ms.unwrap_or_default().max(self.lead_since_ms());
-        let deadline_ms = absent_since_ms.saturating_add(self.config.agent_ping_interval_ms);
-        self.registry.is_agent_connected(record) || self.now.cluster_ms < deadline_ms
+/// An agent has one ping interval to answer a ping, or to return after a broken connection or a leader change. That
+/// leaves a host with a new address time to register before its tasks are lost.
+fn holds_its_id(cx: &Context, id: &AgentId, record: &AgentRecord) -> bool {
+    let is_silent = cx.agents.get(id).is_some_and(AgentSession::has_missed_ping);
+    if is_silent || record.unreachable_ms.is_some() {
+        return false;
     }
+
+    let absent_since_ms = record.disconnected_ms.unwrap_or_default().max(cx.lead_since_ms());
+    let deadline_ms = absent_since_ms.saturating_add(cx.config.agent_ping_interval_ms);
+    cx.registry.is_agent_connected(record) || cx.now.cluster_ms < deadline_ms
 }

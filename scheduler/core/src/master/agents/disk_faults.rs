@@ -11,76 +11,58 @@ use tepui_proto::text::truncate;
 
 use super::session::RegistrationState;
 use crate::ids::AgentId;
-use crate::master::core::Master;
-use crate::master::effect::LogLevel;
+use crate::master::{Context, LogLevel, Outbox};
 
 const MAX_TEXT_BYTES: usize = 512;
 const MAX_VOLUME_ALERTS: usize = 32;
 
-pub(super) fn truncate_fault(fault: DiskFault) -> Arc<DiskFault> {
+pub(crate) fn truncate_fault(fault: DiskFault) -> Arc<DiskFault> {
     let [path, cause] =
         [fault.path(), fault.cause()].map(|text| Some(truncate(text, MAX_TEXT_BYTES).into_owned()));
     Arc::new(DiskFault { path, cause, ..fault })
 }
 
-impl Master {
-    pub(super) fn on_disk_report(&mut self, id: &AgentId, fault: Option<DiskFault>) {
-        let fault = fault.map(truncate_fault);
-        let Some(session) = self.agents.get_mut(id).filter(|session| session.disk_fault != fault) else {
-            return;
-        };
-
-        let affects_offers = session.disk_fault.is_some() != fault.is_some();
-        session.disk_fault = fault;
-        if affects_offers && session.state == RegistrationState::Registered {
-            self.on_fitness_changed(id);
-        } else {
-            self.publish_disk_fault(id);
+pub(crate) fn on_volume_alerts(out: &mut Outbox, id: &AgentId, mut alerts: Vec<VolumeAlert>) {
+    alerts.truncate(MAX_VOLUME_ALERTS);
+    for alert in &mut alerts {
+        let VolumeAlert { path, role, persistence_id, framework_id, task_id, .. } = alert;
+        for text in [path, role, persistence_id, framework_id, task_id].into_iter().flatten() {
+            *text = truncate(text, MAX_TEXT_BYTES).into_owned();
         }
     }
 
-    pub(super) fn on_volume_alerts(&mut self, id: &AgentId, mut alerts: Vec<VolumeAlert>) {
-        alerts.truncate(MAX_VOLUME_ALERTS);
-        for alert in &mut alerts {
-            let VolumeAlert { path, role, persistence_id, framework_id, task_id, .. } = alert;
-            for text in [path, role, persistence_id, framework_id, task_id].into_iter().flatten() {
-                *text = truncate(text, MAX_TEXT_BYTES).into_owned();
-            }
-        }
+    let known: &[VolumeAlert] = out.view.volume_alerts.get(id).map_or(&[], |known| known);
+    if alerts == known {
+        return;
+    }
+    if alerts.is_empty() {
+        out.view.volume_alerts.remove(id);
+    } else {
+        out.view.volume_alerts.insert(id.clone(), alerts.into());
+    }
+}
 
-        let known: &[VolumeAlert] = self.view.volume_alerts.get(id).map_or(&[], |known| known);
-        if alerts == known {
-            return;
-        }
-        if alerts.is_empty() {
-            self.view.volume_alerts.remove(id);
-        } else {
-            self.view.volume_alerts.insert(id.clone(), alerts.into());
-        }
+/// Copies the fault of a registered agent to the view. Returns whether it has one.
+pub(crate) fn publish_disk_fault(cx: &Context, out: &mut Outbox, id: &AgentId) -> bool {
+    if !cx.agents.contains_key(id) {
+        on_volume_alerts(out, id, Vec::new());
     }
 
-    /// Copies the fault of a registered agent to the view. Returns whether it has one.
-    pub(super) fn publish_disk_fault(&mut self, id: &AgentId) -> bool {
-        if !self.agents.contains_key(id) {
-            self.on_volume_alerts(id, Vec::new());
+    let session = cx.agents.get(id).filter(|session| session.state == RegistrationState::Registered);
+    let Some(fault) = session.and_then(|session| session.disk_fault.clone()) else {
+        if out.view.disk_faults.contains_key(id) {
+            out.view.disk_faults.remove(id);
         }
+        return false;
+    };
 
-        let session = self.agents.get(id).filter(|session| session.state == RegistrationState::Registered);
-        let Some(fault) = session.and_then(|session| session.disk_fault.clone()) else {
-            if self.view.disk_faults.contains_key(id) {
-                self.view.disk_faults.remove(id);
-            }
-            return false;
-        };
-
-        if self.view.disk_faults.insert(id.clone(), fault.clone()).is_none() {
-            let path = fault.path().to_owned();
-            let cause = fault.cause().to_owned();
-            let fields = vec![("agent_id", id.to_string()), ("path", path), ("cause", cause)];
-            self.log(LogLevel::Warn, "agent gets no new tasks until its disk recovers", fields);
-        }
-        true
+    if out.view.disk_faults.insert(id.clone(), fault.clone()).is_none() {
+        let path = fault.path().to_owned();
+        let cause = fault.cause().to_owned();
+        let fields = vec![("agent_id", id.to_string()), ("path", path), ("cause", cause)];
+        out.log(LogLevel::Warn, "agent gets no new tasks until its disk recovers", fields);
     }
+    true
 }
 
 #[cfg(test)]

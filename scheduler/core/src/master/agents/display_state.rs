@@ -11,12 +11,12 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message;
-use tepui_proto::tepui::agent_link::{Event, OperationName, event};
+use tepui_proto::tepui::agent_link::{OperationName, event};
 use tepui_proto::v1;
 
 use crate::ids::AgentId;
-use crate::master::core::Master;
-use crate::registry::{DrainRecord, OperationKey, OperationRecord};
+use crate::master::{Context, Outbox};
+use crate::registry::{DrainRecord, OperationKey, OperationRecord, Registry};
 
 /// Maximum bytes of operations in one event, unless a single operation is larger.
 const MAX_EVENT_BYTES: usize = 1 << 20;
@@ -63,50 +63,46 @@ impl OperationIndex {
         }
         changed
     }
-}
 
-impl Master {
     /// Records which operations a committed batch changed.
-    pub(crate) fn index_operations(&mut self) {
-        if self.operation_index.indexed.ptr_eq(&self.registry.operations) {
+    pub(crate) fn index_operations(&mut self, cx: &Context) {
+        if self.indexed.ptr_eq(&cx.registry.operations) {
             return;
         }
 
-        for (agent, key) in self.operation_index.update(&self.registry.operations) {
-            if self.agents.get(&agent).is_some_and(|session| session.registered().is_some()) {
-                self.operation_index.unsent.entry(agent).or_default().insert(key);
+        for (agent, key) in self.update(&cx.registry.operations) {
+            if cx.is_registered(&agent) {
+                self.unsent.entry(agent).or_default().insert(key);
             }
         }
     }
 
     /// Sends agents the changes that [`Self::index_operations`] recorded.
-    pub(crate) fn send_operation_changes(&mut self) {
-        for (agent, keys) in std::mem::take(&mut self.operation_index.unsent) {
+    pub(crate) fn send_operation_changes(&mut self, cx: &Context, out: &mut Outbox) {
+        for (agent, keys) in std::mem::take(&mut self.unsent) {
             let mut events = EventBuilder::default();
             for key in keys {
                 let is_on_agent = |record: &&Arc<OperationRecord>| record.agent_id == agent.as_str();
-                match self.registry.operations.get(&key).filter(is_on_agent) {
+                match cx.registry.operations.get(&key).filter(is_on_agent) {
                     Some(record) => events.add(record.to_proto()),
                     None => events.add_settled(&key),
                 }
             }
 
             for update in events.updates {
-                self.send_operations(&agent, update);
+                out.send_to_agent(cx, &agent, update);
             }
         }
     }
 
-    /// Sends the full display state to an agent that has re-registered.
-    pub(crate) fn send_display_state(&mut self, id: &AgentId) {
-        self.operation_index.unsent.remove(id);
-        let drain = self.unfinished_drain(id);
-        self.send_drain(id, drain);
+    /// Sends all its operations to an agent that has re-registered.
+    pub(crate) fn send_all_operations(&mut self, cx: &Context, out: &mut Outbox, id: &AgentId) {
+        self.unsent.remove(id);
 
         let mut events = EventBuilder::default();
         let mut budget = MAX_RESET_BYTES;
-        for key in self.operation_index.by_agent.get(id).into_iter().flatten() {
-            let Some(record) = self.registry.operations.get(key) else { continue };
+        for key in self.by_agent.get(id).into_iter().flatten() {
+            let Some(record) = cx.registry.operations.get(key) else { continue };
             let operation = record.to_proto();
             let Some(remaining) = budget.checked_sub(operation.encoded_len()) else { break };
             budget = remaining;
@@ -119,42 +115,15 @@ impl Master {
         }
         for (index, update) in events.updates.into_iter().enumerate() {
             let reset = (index == 0).then_some(true);
-            self.send_operations(id, event::UpdateOperations { reset, ..update });
+            out.send_to_agent(cx, id, event::UpdateOperations { reset, ..update });
         }
     }
+}
 
-    /// Sends an agent its drain status if that differs from the last one sent.
-    pub(crate) fn send_drain_if_changed(&mut self, id: &AgentId) {
-        let drain = self.unfinished_drain(id);
-        let registered = self.agents.get(id).filter(|session| session.registered().is_some());
-        if registered.is_some_and(|session| session.sent_drain != drain) {
-            self.send_drain(id, drain);
-        }
-    }
-
-    /// Returns the agent's drain unless it has completed. As in Mesos, a drained agent no longer reports that it is
-    /// draining.
-    fn unfinished_drain(&self, id: &AgentId) -> Option<DrainRecord> {
-        self.registry.agents.get(id)?.drain.clone().filter(|drain| !drain.drained)
-    }
-
-    fn send_drain(&mut self, id: &AgentId, drain: Option<DrainRecord>) {
-        if let Some(session) = self.agents.get_mut(id) {
-            session.sent_drain.clone_from(&drain);
-        }
-
-        let update = event::UpdateDrain {
-            start_wall_ms: drain.as_ref().map(|drain| drain.start_wall_ms),
-            config: drain.and_then(|drain| drain.info().config),
-        };
-        let kind = Some(event::Type::UpdateDrain as i32);
-        self.send_to_agent(id, Event { r#type: kind, update_drain: Some(update), ..Default::default() });
-    }
-
-    fn send_operations(&mut self, id: &AgentId, update: event::UpdateOperations) {
-        let kind = Some(event::Type::UpdateOperations as i32);
-        self.send_to_agent(id, Event { r#type: kind, update_operations: Some(update), ..Default::default() });
-    }
+/// Returns the agent's drain unless it has completed. As in Mesos, a drained agent no longer reports that it is
+/// draining.
+pub(crate) fn unfinished_drain(registry: &Registry, id: &AgentId) -> Option<DrainRecord> {
+    registry.agents.get(id)?.drain.clone().filter(|drain| !drain.drained)
 }
 
 /// Operation updates, split into events of bounded size.

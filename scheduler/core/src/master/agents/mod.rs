@@ -1,10 +1,8 @@
-//! Agents on the leader: registration, re-registration, sessions and calls.
+//! Agents on the leader: registration, re-registration, sessions and their health.
 
 pub(super) mod address_changes;
-pub(super) mod calls;
-mod disk_faults;
+pub(super) mod disk_faults;
 pub(super) mod display_state;
-mod fitness;
 pub(super) mod impairment;
 pub(super) mod registration;
 pub(super) mod registration_split;

@@ -11,9 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::tepui::operator::DriverState;
 
 use crate::ids::AgentId;
-use crate::master::core::Master;
 use crate::master::drivers::allows_suspicion;
-use crate::master::timers::Timer;
+use crate::master::{Context, Outbox, Timer};
 
 const ROUNDS_PER_TIMEOUT: u64 = 5;
 /// A host is pinged from this round on, which is the first to follow a whole interval of silence.
@@ -73,30 +72,31 @@ impl FailureDetector {
         let silent = self.silent_rounds.iter().filter(|(_, rounds)| **rounds >= min_rounds);
         silent.map(|(host, _)| host.clone()).collect()
     }
-}
 
-impl Master {
     /// Records a call from an agent, or from a fenced driver on it.
-    pub(crate) fn record_host_call(&mut self, agent: &AgentId) {
-        self.failure_detector.record_call(agent);
-        if !self.failure_detector.has_heard_remote {
-            self.failure_detector.has_heard_remote = self.find_agent_host(agent) != Some(self.leader_host());
+    pub(crate) fn record_host_call(&mut self, cx: &Context, agent: &AgentId) {
+        self.record_call(agent);
+        if !self.has_heard_remote {
+            self.has_heard_remote = cx.find_agent_host(agent) != Some(cx.leader_host());
         }
     }
 
-    /// Starts the rounds unless they are running. They stop when no fenced driver is left.
-    pub(crate) fn start_failure_detector(&mut self) {
-        if !self.failure_detector.is_armed && self.config.suspicion_timeout_ms > 0 {
-            self.on_suspicion_timer();
-        }
+    pub(crate) fn is_running(&self) -> bool {
+        self.is_armed
     }
 
-    pub(crate) fn on_suspicion_timer(&mut self) {
-        let drivers = self.registry.drivers.values();
-        let fenced: Vec<_> = drivers.filter(|driver| allows_suspicion(&self.registry, driver)).collect();
+    /// Runs a round, and returns the silent hosts. Returns `None` if no fenced driver is left.
+    pub(crate) fn find_suspects(
+        &mut self,
+        cx: &Context,
+        out: &mut Outbox,
+        agents_have_priority: bool,
+    ) -> Option<BTreeSet<AgentId>> {
+        let drivers = cx.registry.drivers.values();
+        let fenced: Vec<_> = drivers.filter(|driver| allows_suspicion(&cx.registry, driver)).collect();
         if fenced.is_empty() {
-            self.failure_detector = FailureDetector::default();
-            return;
+            *self = FailureDetector::default();
+            return None;
         }
 
         let mut hosts = BTreeMap::<AgentId, usize>::new();
@@ -105,71 +105,62 @@ impl Master {
                 *hosts.entry(AgentId::from(driver.agent_id.as_str())).or_default() += 1;
             }
         }
-        if self.reregistrations.connected.is_empty() || self.agents_have_priority() {
+        if cx.connected.is_empty() || agents_have_priority {
             // Hosts are still finding this leader.
-            self.failure_detector.silent_rounds.clear();
+            self.silent_rounds.clear();
         }
 
-        let has_heard_remote = std::mem::take(&mut self.failure_detector.has_heard_remote);
-        if !has_heard_remote && self.failure_detector.has_heard_any && self.needs_remote_witness() {
-            self.failure_detector.has_heard_any = false;
+        let has_heard_remote = std::mem::take(&mut self.has_heard_remote);
+        if !has_heard_remote && self.has_heard_any && needs_remote_witness(cx) {
+            self.has_heard_any = false;
         }
-        self.failure_detector.count_round(hosts);
+        self.count_round(hosts);
 
-        self.ping_silent_hosts();
-        for host in self.failure_detector.hosts_silent_for(ROUNDS_PER_TIMEOUT + 1) {
-            self.withhold_agent(&host);
-            self.with_supervisor(|supervisor, cx| supervisor.on_host_silent(cx, &host));
-        }
-        self.shorten_quota_recovery();
-
-        let interval_ms = self.config.suspicion_timeout_ms.div_ceil(ROUNDS_PER_TIMEOUT);
-        self.failure_detector.is_armed = true;
-        self.timers.arm(self.now.cluster_ms.saturating_add(interval_ms), Timer::Suspicion);
+        self.ping_silent_hosts(cx, out);
+        Some(self.hosts_silent_for(ROUNDS_PER_TIMEOUT + 1))
     }
 
-    /// Calls from the leader's own machine also pass a closed port. They suffice only if no other master could take
-    /// over, or if no second machine could be a witness for a silent one.
-    fn needs_remote_witness(&self) -> bool {
-        if self.reregistrations.masters.len() < 2 {
-            return false;
-        }
-
-        let connected = self.reregistrations.connected.iter();
-        let trusted = connected.filter(|id| self.agents.get(*id).is_some_and(|session| !session.is_suspect));
-        let hosts = trusted.filter_map(|id| self.find_agent_host(id));
-        let mut remote = hosts.filter(|host| *host != self.leader_host());
-        let first = remote.next();
-        remote.any(|host| Some(host) != first)
+    pub(crate) fn arm_next_round(&mut self, cx: &Context, out: &mut Outbox) {
+        let interval_ms = cx.config.suspicion_timeout_ms.div_ceil(ROUNDS_PER_TIMEOUT);
+        self.is_armed = true;
+        out.timers.arm(cx.now.cluster_ms.saturating_add(interval_ms), Timer::Suspicion);
     }
 
-    fn ping_silent_hosts(&mut self) {
-        let silent = self.failure_detector.hosts_silent_for(FIRST_PING_ROUND);
+    fn ping_silent_hosts(&mut self, cx: &Context, out: &mut Outbox) {
+        let silent = self.hosts_silent_for(FIRST_PING_ROUND);
         if silent.is_empty() {
             return;
         }
 
-        let rotated = self.rotate_agents(self.failure_detector.last_witness.clone());
+        let rotated = cx.rotate_agents(self.last_witness.clone());
         let witnesses: Vec<_> = rotated.filter(|id| !silent.contains(*id)).take(WITNESSES).cloned().collect();
-        self.failure_detector.last_witness = witnesses.last().cloned();
+        self.last_witness = witnesses.last().cloned();
 
         let mut targets = silent;
         targets.extend(witnesses);
         for id in targets {
-            self.ping_agent(&id);
+            out.ping_agent(cx, &id);
         }
     }
 
-    /// Stops waiting for a single agent. In a cluster of fewer than five, the one that failed with the last leader
-    /// would otherwise block all placements until it is unreachable. Its tasks still count against their quotas.
-    fn shorten_quota_recovery(&mut self) {
-        if self.failure_detector.rounds > ROUNDS_PER_TIMEOUT
-            && self.is_recovering_quota()
-            && self.reregistrations.connected.len() + 1 == self.registry.reachable_agents()
-        {
-            self.quota_recovered = true;
-        }
+    pub(crate) fn has_run_for_a_timeout(&self) -> bool {
+        self.rounds > ROUNDS_PER_TIMEOUT
     }
+}
+
+/// Calls from the leader's own machine also pass a closed port. They suffice only if no other master could take
+/// over, or if no second machine could be a witness for a silent one.
+fn needs_remote_witness(cx: &Context) -> bool {
+    if cx.masters.len() < 2 {
+        return false;
+    }
+
+    let connected = cx.connected.iter();
+    let trusted = connected.filter(|id| cx.agents.get(*id).is_some_and(|session| !session.is_suspect));
+    let hosts = trusted.filter_map(|id| cx.find_agent_host(id));
+    let mut remote = hosts.filter(|host| *host != cx.leader_host());
+    let first = remote.next();
+    remote.any(|host| Some(host) != first)
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use imbl::OrdMap;
 use tepui_proto::child_driver::{self, ChildName, DIGEST_LABEL, LEASE_LABEL, MIN_LEASE_MS};
 use tepui_proto::{job_driver, v1};
 
+use super::Request;
 use super::launch::with_variables;
-use super::{Context, Request};
 use crate::ids::{DRIVER_FRAMEWORK_PREFIX, FrameworkId};
-use crate::master::core::Master;
+use crate::master::{Context, IdGenerator};
 use crate::registry::FrameworkRecord;
 use crate::validation::Rejection;
 
@@ -30,7 +30,7 @@ pub(super) struct ChildFrameworks {
 
 impl ChildFrameworks {
     /// Removes the frameworks whose driver is gone, which kills their tasks.
-    pub(super) fn remove_orphans(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn remove_orphans(&mut self, cx: &mut super::Context<'_>) {
         let registry = cx.registry;
         if !self.listed.ptr_eq(&registry.frameworks) {
             let from_drivers = registry.frameworks.range(FrameworkId::from(DRIVER_FRAMEWORK_PREFIX)..);
@@ -49,51 +49,48 @@ impl ChildFrameworks {
     }
 }
 
-impl Master {
-    /// Gives a task of a job driver its token, if it asks to be a child driver.
-    pub(crate) fn prepare_child_driver(
-        &mut self,
-        framework: &FrameworkId,
-        task: &mut v1::TaskInfo,
-    ) -> Result<(), Rejection> {
-        let Some(labels) = task.labels.as_mut().map(|labels| &mut labels.labels) else { return Ok(()) };
-        let Some(lease) = labels.iter().find(|label| label.key() == LEASE_LABEL) else { return Ok(()) };
-        let Some(parent) = parse_job_driver(framework) else { return Ok(()) };
+/// Gives a task of a job driver its token, if it asks to be a child driver.
+pub(crate) fn prepare_child_driver(
+    cx: &Context,
+    id_generator: &mut IdGenerator,
+    framework: &FrameworkId,
+    task: &mut v1::TaskInfo,
+) -> Result<(), Rejection> {
+    let Some(labels) = task.labels.as_mut().map(|labels| &mut labels.labels) else { return Ok(()) };
+    let Some(lease) = labels.iter().find(|label| label.key() == LEASE_LABEL) else { return Ok(()) };
+    let Some(parent) = parse_job_driver(framework) else { return Ok(()) };
 
-        if self.registry.feature_level < child_driver::FEATURE_LEVEL {
-            return Err(Rejection::new(
-                "not every master supports a task that runs a framework; upgrade them",
-            ));
-        }
-        if !lease.value().parse::<u64>().is_ok_and(|lease_ms| lease_ms >= MIN_LEASE_MS) {
-            return Err(Rejection::new(format!(
-                "the label '{LEASE_LABEL}' must be a number of at least {MIN_LEASE_MS}"
-            )));
-        }
-
-        let task_id = task.task_id.as_ref().map_or("", v1::TaskId::value);
-        let token = child_driver::format_token(parent, task_id, &self.id_generator.next_token());
-        let Some((name, command)) = child_driver::derive_name(&token).zip(task.command.take()) else {
-            return Err(Rejection::new(format!("the label '{LEASE_LABEL}' needs a task with a command")));
-        };
-
-        labels.retain(|label| label.key() != DIGEST_LABEL);
-        labels.push(v1::Label {
-            key: Some(DIGEST_LABEL.to_owned()),
-            value: Some(child_driver::digest_token(&token)),
-        });
-
-        let framework_id = format!("{DRIVER_FRAMEWORK_PREFIX}{name}");
-        let variables = [
-            ("TEPUI_MASTERS", self.config.masters.as_str()),
-            ("TEPUI_DRIVER_NAME", name.as_str()),
-            ("TEPUI_DRIVER_GENERATION", "1"),
-            ("TEPUI_DRIVER_TOKEN", token.as_str()),
-            ("TEPUI_FRAMEWORK_ID", framework_id.as_str()),
-        ];
-        task.command = Some(with_variables(command, &variables));
-        Ok(())
+    if cx.registry.feature_level < child_driver::FEATURE_LEVEL {
+        return Err(Rejection::new("not every master supports a task that runs a framework; upgrade them"));
     }
+    if !lease.value().parse::<u64>().is_ok_and(|lease_ms| lease_ms >= MIN_LEASE_MS) {
+        return Err(Rejection::new(format!(
+            "the label '{LEASE_LABEL}' must be a number of at least {MIN_LEASE_MS}"
+        )));
+    }
+
+    let task_id = task.task_id.as_ref().map_or("", v1::TaskId::value);
+    let token = child_driver::format_token(parent, task_id, &id_generator.next_token());
+    let Some((name, command)) = child_driver::derive_name(&token).zip(task.command.take()) else {
+        return Err(Rejection::new(format!("the label '{LEASE_LABEL}' needs a task with a command")));
+    };
+
+    labels.retain(|label| label.key() != DIGEST_LABEL);
+    labels.push(v1::Label {
+        key: Some(DIGEST_LABEL.to_owned()),
+        value: Some(child_driver::digest_token(&token)),
+    });
+
+    let framework_id = format!("{DRIVER_FRAMEWORK_PREFIX}{name}");
+    let variables = [
+        ("TEPUI_MASTERS", cx.config.masters.as_str()),
+        ("TEPUI_DRIVER_NAME", name.as_str()),
+        ("TEPUI_DRIVER_GENERATION", "1"),
+        ("TEPUI_DRIVER_TOKEN", token.as_str()),
+        ("TEPUI_FRAMEWORK_ID", framework_id.as_str()),
+    ];
+    task.command = Some(with_variables(command, &variables));
+    Ok(())
 }
 
 /// Returns the name of the job driver that subscribes with this framework ID. A child has no children.

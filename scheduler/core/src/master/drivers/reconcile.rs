@@ -9,7 +9,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, TaskState};
 
-use super::ownership::launch_denial;
+use super::ownership::authorize_launch;
 use super::policy::{self, Decision, RunEnd};
 use super::run_state::{self, RunState};
 use super::{
@@ -77,11 +77,12 @@ impl Supervisor {
             }
             // The driver waits instead of failing, so that correcting a rule is enough to resume it.
             DriverState::DriverQueued => {
-                if let Some(message) = launch_denial(cx, driver).filter(|message| *message != driver.message)
+                if let Err(denial) = authorize_launch(cx, driver)
+                    && denial.reason != driver.message
                 {
                     let decision = Decision {
                         state: DriverState::DriverQueued,
-                        message,
+                        message: denial.reason,
                         launch_denied: true,
                         ..running_decision(driver)
                     };
@@ -320,7 +321,7 @@ impl Supervisor {
             // No successor is placed while the previous run may still act under its exclusive lease.
             if driver.holds_exclusive_lease(cx.now.cluster_ms) {
                 add_deadline(Some(driver.exclusive_until_ms));
-            } else if launch::needs_resources(driver) && launch_denial(cx, driver).is_none() {
+            } else if launch::needs_resources(driver) && authorize_launch(cx, driver).is_ok() {
                 let avoided = self.agents_to_avoid(cx, driver);
                 add_deadline(avoided.as_ref().map(|(_, until_ms)| *until_ms));
                 if let Some(demand) =

@@ -1,11 +1,10 @@
-//! Commits route claims whenever the published services change.
+//! Plans the route claims to commit whenever the published services change.
 
 use imbl::ordmap::DiffItem;
 use prost::Message;
 
-use crate::master::core::Master;
-use crate::master::outcomes::RETRY_DELAY_MS;
-use crate::master::proposals::Pending;
+use crate::master::Context;
+use crate::master::proposals::RETRY_DELAY_MS;
 use crate::registry::{Operation, Registry, SHARING_LEVEL, ServiceRoutes};
 use crate::routes::RouteTable;
 
@@ -23,17 +22,19 @@ pub(crate) enum RouteClaimState {
     Settled(Box<Registry>),
 }
 
-impl Master {
-    pub(crate) fn sync_route_claims(&mut self) {
-        let registry = &self.registry;
-        match &mut self.route_claims {
-            _ if registry.feature_level < SHARING_LEVEL => return,
-            RouteClaimState::Proposed => return,
-            RouteClaimState::Due { at_ms } if self.now.cluster_ms < *at_ms => return,
+impl RouteClaimState {
+    /// Returns the change of claims to propose, if one is due.
+    pub(crate) fn plan_change(&mut self, cx: &Context) -> Option<Operation> {
+        let registry = &cx.registry;
+        match self {
+            _ if registry.feature_level < SHARING_LEVEL => return None,
+            RouteClaimState::Proposed => return None,
+            RouteClaimState::Due { at_ms } if cx.now.cluster_ms < *at_ms => return None,
             RouteClaimState::Due { .. } => {}
             RouteClaimState::Settled(seen) => {
                 if !have_routes_changed(seen, registry) {
-                    return copy_tables(registry, seen);
+                    copy_tables(registry, seen);
+                    return None;
                 }
             }
         }
@@ -42,8 +43,8 @@ impl Master {
         if change.granted.is_empty() && change.released.is_empty() {
             let mut seen = Box::default();
             copy_tables(registry, &mut seen);
-            self.route_claims = RouteClaimState::Settled(seen);
-            return;
+            *self = RouteClaimState::Settled(seen);
+            return None;
         }
 
         // Grants come first, because a released claim may protect its successor until that is granted.
@@ -55,16 +56,16 @@ impl Master {
             });
         }
 
-        self.route_claims = RouteClaimState::Proposed;
-        self.propose(Operation::ClaimRoutes(change), Pending::RouteClaims);
+        *self = RouteClaimState::Proposed;
+        Some(Operation::ClaimRoutes(change))
     }
 
-    pub(crate) fn on_route_claims_applied(&mut self) {
-        self.route_claims = RouteClaimState::Due { at_ms: 0 };
+    pub(crate) fn recheck(&mut self) {
+        *self = RouteClaimState::Due { at_ms: 0 };
     }
 
-    pub(crate) fn on_route_claims_failed(&mut self) {
-        self.route_claims = RouteClaimState::Due { at_ms: self.now.cluster_ms + RETRY_DELAY_MS };
+    pub(crate) fn recheck_later(&mut self, cx: &Context) {
+        *self = RouteClaimState::Due { at_ms: cx.now.cluster_ms + RETRY_DELAY_MS };
     }
 }
 

@@ -7,14 +7,20 @@
 
 use std::collections::BTreeMap;
 
-use super::super::core::Master;
-use super::super::effect::LogLevel;
-use super::super::timers::Timer;
 use super::FleetTimer;
 use crate::ids::AgentId;
+use crate::master::agents::session::agent_deadline_ms;
+use crate::master::{Context, LogLevel, Outbox, Timer};
+use crate::registry::Registry;
+
+/// Interval at which agents that did not re-register after a leader change are marked unreachable, one at a time.
+const UNREACHABLE_INTERVAL_MS: u64 = 100;
+/// Number of intervals over which the timers of agents waiting to be marked unreachable are spread. Some are rechecked
+/// in every interval, so a remaining agent does not wait behind agents that have since re-registered.
+const UNREACHABLE_SLOTS: u64 = 100;
 
 #[derive(Debug, Default)]
-pub(super) struct RemovalLimiter {
+pub(crate) struct RemovalLimiter {
     last_position: u64,
     /// Agents to mark unreachable, in the order in which they timed out.
     queue: BTreeMap<u64, AgentId>,
@@ -25,6 +31,10 @@ pub(super) struct RemovalLimiter {
     recovered: usize,
     /// Time of the next check while too many of those agents are missing.
     paused_until_ms: u64,
+    /// Earliest time to mark the next agent unreachable. After a leader change agents are marked one at a time.
+    next_unreachable_ms: u64,
+    /// Number of agents postponed since `next_unreachable_ms` was last set.
+    postponed_agents: u64,
 }
 
 impl RemovalLimiter {
@@ -32,103 +42,121 @@ impl RemovalLimiter {
         let position = self.positions.remove(id);
         position.is_some_and(|position| self.queue.remove(&position).is_some())
     }
-}
 
-impl Master {
-    pub(super) fn init_removal_limiter(&mut self) {
-        self.fleet.removals.recovered = self.registry.reachable_agents();
+    /// Returns whether an agent whose deadline has fired is to be marked unreachable now. Otherwise the timer is armed
+    /// again, if the agent is still missing.
+    pub(crate) fn check_deadline(&mut self, cx: &Context, out: &mut Outbox, id: &AgentId) -> bool {
+        if cx.agents.contains_key(id) {
+            return false;
+        }
+        let Some(deadline_ms) = agent_deadline_ms(cx, id) else { return false };
+        if deadline_ms > cx.now.cluster_ms {
+            out.timers.arm(deadline_ms, Timer::Agent(id.clone()));
+            return false;
+        }
+
+        // After a leader change, agents are marked one at a time. The others wait in staggered slots.
+        if self.next_unreachable_ms > cx.now.cluster_ms {
+            let slot = self.postponed_agents % UNREACHABLE_SLOTS;
+            self.postponed_agents += 1;
+            let at_ms = self.next_unreachable_ms + slot * UNREACHABLE_INTERVAL_MS;
+            out.timers.arm(at_ms, Timer::Agent(id.clone()));
+            return false;
+        }
+
+        let after_leader_change = deadline_ms
+            == cx.lead_since_ms().saturating_add(cx.config.agent_grace_ms.max(cx.agent_timeout_ms()));
+        if after_leader_change {
+            if let Some(at_ms) = self.removals_paused_until_ms(cx, out) {
+                out.timers.arm(at_ms, Timer::Agent(id.clone()));
+                return false;
+            }
+            self.next_unreachable_ms = cx.now.cluster_ms + UNREACHABLE_INTERVAL_MS;
+            self.postponed_agents = 0;
+            out.view.counters.recovery_removals += 1;
+        }
+
+        true
     }
 
-    /// Marks an agent that timed out unreachable, immediately or when the rate limit allows.
-    pub(in super::super) fn schedule_unreachable(&mut self, id: &AgentId) {
-        let removals = &mut self.fleet.removals;
-        if removals.positions.contains_key(id) {
-            return;
+    pub(crate) fn count_recovered(&mut self, registry: &Registry) {
+        self.recovered = registry.reachable_agents();
+    }
+
+    /// Queues an agent that timed out. Returns it if it need not wait.
+    pub(crate) fn enqueue(&mut self, cx: &Context, out: &mut Outbox, id: &AgentId) -> Option<AgentId> {
+        if self.positions.contains_key(id) {
+            return None;
         }
 
-        self.view.counters.unreachable_scheduled += 1;
-        if self.config.agent_removal_interval_ms == 0 {
-            self.mark_unreachable(id);
-            return;
+        out.view.counters.unreachable_scheduled += 1;
+        if cx.config.agent_removal_interval_ms == 0 {
+            return Some(id.clone());
         }
 
-        removals.last_position += 1;
-        removals.queue.insert(removals.last_position, id.clone());
-        removals.positions.insert(id.clone(), removals.last_position);
+        self.last_position += 1;
+        self.queue.insert(self.last_position, id.clone());
+        self.positions.insert(id.clone(), self.last_position);
 
-        let at_ms = removals.next_ms.max(self.now.cluster_ms);
-        if at_ms > self.now.cluster_ms || removals.queue.len() > 1 {
-            let fields = vec![("agent_id", id.to_string())];
-            self.log(LogLevel::Info, "agent removal delayed by the rate limit", fields);
-            self.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
+        let at_ms = self.next_ms.max(cx.now.cluster_ms);
+        if at_ms > cx.now.cluster_ms || self.queue.len() > 1 {
+            out.log_agent(LogLevel::Info, "agent removal delayed by the rate limit", id);
+            out.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
+            None
         } else {
-            self.process_removal_queue();
+            self.take_next_removal(cx, out)
         }
     }
 
     /// Returns whether the agent is queued to be marked unreachable.
-    pub(in super::super) fn is_removal_queued(&self, id: &AgentId) -> bool {
-        self.fleet.removals.positions.contains_key(id)
+    pub(crate) fn is_queued(&self, id: &AgentId) -> bool {
+        self.positions.contains_key(id)
     }
 
     /// Cancels the queued removal of an agent that has responded.
-    pub(in super::super) fn cancel_removal(&mut self, id: &AgentId) {
-        if self.fleet.removals.remove(id) {
-            self.view.counters.unreachable_canceled += 1;
-            self.log(
-                LogLevel::Info,
-                "agent responded in time, removal canceled",
-                vec![("agent_id", id.to_string())],
-            );
+    pub(crate) fn cancel_removal(&mut self, out: &mut Outbox, id: &AgentId) {
+        if self.remove(id) {
+            out.view.counters.unreachable_canceled += 1;
+            out.log_agent(LogLevel::Info, "agent responded in time, removal canceled", id);
         }
     }
 
-    pub(super) fn process_removal_queue(&mut self) {
-        if let Some((_, id)) = self.fleet.removals.queue.pop_first() {
-            self.fleet.removals.positions.remove(&id);
-            self.fleet.removals.next_ms = self.now.cluster_ms + self.config.agent_removal_interval_ms;
-            self.mark_unreachable(&id);
-        }
+    /// Returns the next agent to mark unreachable, and arms the timer for the one after it.
+    pub(crate) fn take_next_removal(&mut self, cx: &Context, out: &mut Outbox) -> Option<AgentId> {
+        let (_, id) = self.queue.pop_first()?;
+        self.positions.remove(&id);
+        self.next_ms = cx.now.cluster_ms + cx.config.agent_removal_interval_ms;
 
-        if !self.fleet.removals.queue.is_empty() {
-            let at_ms = self.fleet.removals.next_ms.max(self.now.cluster_ms + 1);
-            self.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
+        if !self.queue.is_empty() {
+            let at_ms = self.next_ms.max(cx.now.cluster_ms + 1);
+            out.timers.arm(at_ms, Timer::Fleet(FleetTimer::Removal));
         }
-    }
-
-    fn mark_unreachable(&mut self, id: &AgentId) {
-        self.view.counters.unreachable_completed += 1;
-        if let Some(connection) = self.agents.get(id).map(|session| session.connection) {
-            self.log(LogLevel::Warn, "agent does not respond to pings", vec![("agent_id", id.to_string())]);
-            self.close(connection);
-            self.on_agent_stream_closed(id, connection);
-        }
-        self.propose_unreachable(id);
+        Some(id)
     }
 
     /// Returns the cluster time until which agents missing since the leader change must not be marked unreachable, or
     /// `None` if they may be now.
-    pub(in super::super) fn removals_paused_until_ms(&mut self) -> Option<u64> {
-        let limit = u64::from(self.config.recovery_agent_removal_limit_percent);
+    fn removals_paused_until_ms(&mut self, cx: &Context, out: &mut Outbox) -> Option<u64> {
+        let limit = u64::from(cx.config.recovery_agent_removal_limit_percent);
         if limit >= 100 {
             return None;
         }
 
-        if self.fleet.removals.paused_until_ms <= self.now.cluster_ms {
-            let missing = self.timers.agents_awaited_count() as u64 + 1;
-            let known = self.fleet.removals.recovered as u64;
+        if self.paused_until_ms <= cx.now.cluster_ms {
+            let missing = out.timers.agents_awaited_count() as u64 + 1;
+            let known = self.recovered as u64;
             if missing.saturating_mul(100) <= limit.saturating_mul(known) {
                 return None;
             }
 
             let fields = vec![("missing", missing.to_string()), ("known", known.to_string())];
-            self.log(
+            out.log(
                 LogLevel::Warn,
                 "too many agents are missing after a leader change, not marking any unreachable",
                 fields,
             );
-            self.fleet.removals.paused_until_ms = self.now.cluster_ms + self.config.agent_grace_ms.max(1_000);
+            self.paused_until_ms = cx.now.cluster_ms + cx.config.agent_grace_ms.max(1_000);
         }
-        Some(self.fleet.removals.paused_until_ms)
+        Some(self.paused_until_ms)
     }
 }

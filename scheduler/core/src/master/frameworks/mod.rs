@@ -1,7 +1,6 @@
-//! Frameworks on the leader: subscription, sessions, call dispatch and removal.
+//! Frameworks on the leader: sessions, the admission of subscriptions and calls, and warnings.
 
 pub(super) mod calls;
-pub(super) mod removal;
 pub(super) mod session;
 pub(super) mod subscribe;
 pub(super) mod warnings;

@@ -4,9 +4,6 @@
 //! adds the reason. This module limits the number and length of the reasons; each call's handler decides what to warn
 //! about.
 
-use crate::master::core::Master;
-use crate::master::effect::Reply;
-
 /// Maximum number of reasons listed for one call.
 const MAX_REASONS: usize = 4;
 /// Maximum length of a reason in characters. Some reasons quote the caller's input.
@@ -20,7 +17,7 @@ pub(crate) struct Warnings {
 }
 
 impl Warnings {
-    fn add(&mut self, reason: String) {
+    pub(crate) fn add(&mut self, reason: String) {
         if self.reasons.contains(&reason) {
             return;
         }
@@ -37,24 +34,12 @@ impl Warnings {
         self.reasons.push(reason);
     }
 
-    fn text(self) -> Option<String> {
+    pub(crate) fn text(self) -> Option<String> {
         let mut text = self.reasons.join("; ");
         if self.omitted > 0 {
             text.push_str(&format!("; and {} more", self.omitted));
         }
         (!text.is_empty()).then_some(text)
-    }
-}
-
-impl Master {
-    /// Records that part of the current call has no effect. The reason should name the field and the cause.
-    pub(crate) fn warn(&mut self, reason: impl Into<String>) {
-        self.warnings.add(reason.into());
-    }
-
-    /// Returns the reply that accepts the call just handled, with its warnings.
-    pub(crate) fn accepted_reply(&mut self) -> Reply {
-        std::mem::take(&mut self.warnings).text().map_or(Reply::Accepted, Reply::AcceptedWithWarning)
     }
 }
 

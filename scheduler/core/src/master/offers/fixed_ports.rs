@@ -9,7 +9,7 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::accept::AcceptState;
 use crate::ids::AgentId;
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::registry::unallocated;
 
 /// Why a fixed port cannot be claimed.
@@ -77,7 +77,7 @@ impl AcceptState {
         }
     }
 
-    pub(super) fn add_port_claims(&mut self, claims: Vec<PortClaim>) {
+    pub(crate) fn add_port_claims(&mut self, claims: Vec<PortClaim>) {
         let Some(known) = &mut self.port_claims else { return };
         for claim in claims {
             known.insert(claim);
@@ -85,67 +85,64 @@ impl AcceptState {
     }
 }
 
-impl Master {
-    /// Checks that a task may have its fixed ports.
-    pub(super) fn check_task_ports(
-        &self,
-        state: &mut AcceptState,
-        task: &v1::TaskInfo,
-    ) -> Result<(), PortTaken> {
-        let claims = PortClaim::of_task(task.labels.as_ref(), &task.resources);
-        if claims.is_empty() {
-            return Ok(());
-        }
-        self.check_port_claims(state, &claims, &unallocated(&task.resources))
+/// Checks that a task may have its fixed ports.
+pub(super) fn check_task_ports(
+    cx: &Context,
+    state: &mut AcceptState,
+    task: &v1::TaskInfo,
+) -> Result<(), PortTaken> {
+    let claims = PortClaim::of_task(task.labels.as_ref(), &task.resources);
+    if claims.is_empty() {
+        return Ok(());
+    }
+    check_port_claims(cx, state, &claims, &unallocated(&task.resources))
+}
+
+/// Checks the claims of a task or a reservation that holds `resources`.
+pub(crate) fn check_port_claims(
+    cx: &Context,
+    state: &mut AcceptState,
+    claims: &[PortClaim],
+    resources: &Resources,
+) -> Result<(), PortTaken> {
+    if claims.is_empty() {
+        return Ok(());
     }
 
-    /// Checks the claims of a task or a reservation that holds `resources`.
-    pub(super) fn check_port_claims(
-        &self,
-        state: &mut AcceptState,
-        claims: &[PortClaim],
-        resources: &Resources,
-    ) -> Result<(), PortTaken> {
-        if claims.is_empty() {
-            return Ok(());
+    // Any other task may be given such a port.
+    let not_held = state.total.ports().difference(&resources.ports());
+    let known = state.port_claims.get_or_insert_with(|| list_port_claims(cx, &state.agent));
+    for claim in claims {
+        let port = Ranges::new([(claim.port.into(), claim.port.into())]);
+        if not_held.contains(&port) || known.conflicts_with(claim) {
+            return Err(PortTaken(claim.port));
         }
+    }
+    Ok(())
+}
 
-        // Any other task may be given such a port.
-        let not_held = state.total.ports().difference(&resources.ports());
-        let known = state.port_claims.get_or_insert_with(|| self.list_port_claims(&state.agent));
-        for claim in claims {
-            let port = Ranges::new([(claim.port.into(), claim.port.into())]);
-            if not_held.contains(&port) || known.conflicts_with(claim) {
-                return Err(PortTaken(claim.port));
-            }
+/// Returns the claims on an agent, including those that are not committed yet.
+pub(crate) fn list_port_claims(cx: &Context, agent: &AgentId) -> PortClaims {
+    let total = cx.registry.agents.get(agent).map(|record| unallocated(record.total()));
+    let mut claims = PortClaim::of_reservations(&total.unwrap_or_default());
+
+    for row in cx.registry.rows_on(agent) {
+        // A framework may launch a successor before the end that it was sent is committed.
+        if row.state().is_terminal() || cx.last_sent_state(&row.key).is_some_and(TaskState::is_terminal) {
+            continue;
         }
-        Ok(())
+        if let Some(task) = row.decode().task {
+            claims.extend(PortClaim::of_task(task.labels.as_ref(), &task.resources));
+        }
     }
 
-    /// Returns the claims on an agent, including those that are not committed yet.
-    pub(crate) fn list_port_claims(&self, agent: &AgentId) -> PortClaims {
-        let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
-        let mut claims = PortClaim::of_reservations(&total.unwrap_or_default());
-
-        for row in self.registry.rows_on(agent) {
-            // A framework may launch a successor before the end that it was sent is committed.
-            if row.state().is_terminal() || self.last_sent_state(&row.key).is_some_and(TaskState::is_terminal)
-            {
-                continue;
-            }
-            if let Some(task) = row.decode().task {
-                claims.extend(PortClaim::of_task(task.labels.as_ref(), &task.resources));
-            }
+    for launch in cx.proposals.launches_on(agent) {
+        for task in &launch.tasks {
+            claims.extend(PortClaim::of_task(task.info.labels.as_ref(), &task.info.resources));
         }
-
-        for launch in self.proposals.launches_on(agent) {
-            for task in &launch.tasks {
-                claims.extend(PortClaim::of_task(task.info.labels.as_ref(), &task.info.resources));
-            }
-            claims.extend(launch.operations.iter().flat_map(|operation| &operation.port_claims).cloned());
-        }
-
-        claims.sort_by_key(|claim| claim.port);
-        PortClaims(claims)
+        claims.extend(launch.operations.iter().flat_map(|operation| &operation.port_claims).cloned());
     }
+
+    claims.sort_by_key(|claim| claim.port);
+    PortClaims(claims)
 }

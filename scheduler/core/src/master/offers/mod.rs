@@ -1,4 +1,4 @@
-//! Resource offers: their life cycle, the operations of an ACCEPT, suppression and per-agent resource accounting.
+//! Resource offers: their table, the operations of an ACCEPT and per-agent resource accounting.
 
 pub(super) mod accept;
 pub(super) mod accept_split;
@@ -6,5 +6,4 @@ pub(super) mod fixed_ports;
 pub(super) mod lifecycle;
 pub(super) mod operations;
 pub(super) mod reservation_quota;
-pub(super) mod suppression;
 pub(super) mod usage;

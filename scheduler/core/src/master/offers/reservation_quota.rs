@@ -10,7 +10,7 @@ use tepui_proto::role;
 
 use crate::allocator::Amounts;
 use crate::ids::OfferId;
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::master::operator::settings::unreserved;
 use crate::validation::{Rejection, RejectionKind};
 
@@ -79,106 +79,95 @@ struct Violation {
     reason: String,
 }
 
-impl Master {
-    /// Admits a reservation, and rescinds the offers that would violate a quota together with it.
-    ///
-    /// `earlier` is what the same call has taken already, which the allocator does not know yet.
-    pub(crate) fn admit_reservation(
-        &mut self,
-        reservation: &ConsumptionChange,
-        earlier: ConsumptionChange,
-    ) -> Result<(), Rejection> {
-        if self.registry.quotas.is_empty() || mutant!("reserve-ignores-quota") {
-            return Ok(());
-        }
-
-        self.sync_usage();
-        let mut uncounted = earlier;
-        for operation in self.proposals.launches().flat_map(|launch| &launch.operations) {
-            uncounted.merge(&operation.uncharged);
-        }
-
-        let conflicts = self.find_violations(reservation, &uncounted);
-
-        // An offer that meets a guarantee may be rescinded to make room for this very reservation.
-        for (_, offered) in self.offers.all() {
-            uncounted.release(&offered.role, &offered.resources);
-        }
-        if let Some(violation) = self.find_violations(reservation, &uncounted).into_iter().next() {
-            return Err(Rejection::with_kind(RejectionKind::Conflict, violation.reason));
-        }
-
-        for conflict in conflicts {
-            let offers = self.offers.all().filter(|(_, offered)| {
-                conflict.limited_role.as_ref().is_none_or(|role| role == role::top_level(&offered.role))
-                    && unreserved(&offered.resources).contains_key(&conflict.resource)
-            });
-            let ids: Vec<OfferId> = offers.map(|(id, _)| id.clone()).collect();
-            for id in ids {
-                self.rescind(&id);
-            }
-        }
-        Ok(())
+/// Returns the offers that must be rescinded for a reservation. One may be listed more than once.
+pub(crate) fn check_reservation(
+    cx: &Context,
+    reservation: &ConsumptionChange,
+    earlier: ConsumptionChange,
+) -> Result<Vec<OfferId>, Rejection> {
+    let mut uncounted = earlier;
+    for operation in cx.proposals.launches().flat_map(|launch| &launch.operations) {
+        uncounted.merge(&operation.uncharged);
     }
 
-    /// Returns the quotas that `reservation` violates, if the allocator's accounts are corrected by `uncounted`.
-    fn find_violations(
-        &self,
-        reservation: &ConsumptionChange,
-        uncounted: &ConsumptionChange,
-    ) -> Vec<Violation> {
-        let free = self.allocator.free_unreserved();
-        let mut violations = Vec::new();
+    let conflicts = find_violations(cx, reservation, &uncounted);
 
-        for name in reservation.0.keys() {
-            let free_before = amount_of(&free, name) - uncounted.sum(name);
-            let free_after = free_before - reservation.sum(name);
-            let mut unmet_before = 0;
-            let mut unmet_after = 0;
-            let mut neediest = (0, "");
+    // An offer that meets a guarantee may be rescinded to make room for this very reservation.
+    for (_, offered) in cx.offers.all() {
+        uncounted.release(&offered.role, &offered.resources);
+    }
+    if let Some(violation) = find_violations(cx, reservation, &uncounted).into_iter().next() {
+        return Err(Rejection::with_kind(RejectionKind::Conflict, violation.reason));
+    }
 
-            for quota in self.registry.quotas.values() {
-                let role = quota.role.as_str();
-                let before = amount_of(&self.allocator.consumed(role), name) + uncounted.get(name, role);
-                let after = before + reservation.get(name, role);
+    let mut ids = Vec::new();
+    for conflict in conflicts {
+        let offers = cx.offers.all().filter(|(_, offered)| {
+            conflict.limited_role.as_ref().is_none_or(|role| role == role::top_level(&offered.role))
+                && unreserved(&offered.resources).contains_key(&conflict.resource)
+        });
+        ids.extend(offers.map(|(id, _)| id.clone()));
+    }
+    Ok(ids)
+}
 
-                if let Some(limit) = quota.limits.get(name).map(|limit| i128::from(*limit))
-                    && after > before.max(limit)
-                {
-                    let [after, limit] = [after, limit].map(to_units);
-                    let reason = format!(
-                        "the reservation would take role '{role}' to {after} of '{name}', above its quota limit of \
-                         {limit}; reserve less, or ask an administrator to raise the limit"
-                    );
-                    violations.push(Violation {
-                        resource: name.clone(),
-                        limited_role: Some(role.to_owned()),
-                        reason,
-                    });
-                }
+/// Returns the quotas that `reservation` violates, if the allocator's accounts are corrected by `uncounted`.
+fn find_violations(
+    cx: &Context,
+    reservation: &ConsumptionChange,
+    uncounted: &ConsumptionChange,
+) -> Vec<Violation> {
+    let free = cx.allocator.free_unreserved();
+    let mut violations = Vec::new();
 
-                let guarantee = amount_of(&quota.guarantees, name);
-                unmet_before += (guarantee - before).max(0);
-                unmet_after += (guarantee - after).max(0);
-                if after <= before {
-                    neediest = neediest.max((guarantee - after, role));
-                }
-            }
+    for name in reservation.0.keys() {
+        let free_before = amount_of(&free, name) - uncounted.sum(name);
+        let free_after = free_before - reservation.sum(name);
+        let mut unmet_before = 0;
+        let mut unmet_after = 0;
+        let mut neediest = (0, "");
 
-            // Guarantees may exceed the cluster. A role may then still reserve within its own.
-            if unmet_after > 0 && unmet_after - free_after > (unmet_before - free_before).max(0) {
-                let (unmet, role) = neediest;
-                let [left, unmet_after, unmet] = [free_after.max(0), unmet_after, unmet].map(to_units);
+        for quota in cx.registry.quotas.values() {
+            let role = quota.role.as_str();
+            let before = amount_of(&cx.allocator.consumed(role), name) + uncounted.get(name, role);
+            let after = before + reservation.get(name, role);
+
+            if let Some(limit) = quota.limits.get(name).map(|limit| i128::from(*limit))
+                && after > before.max(limit)
+            {
+                let [after, limit] = [after, limit].map(to_units);
                 let reason = format!(
-                    "the reservation would leave {left} of '{name}' free, but unmet quota guarantees need \
-                     {unmet_after}, of which {unmet} for role '{role}'; reserve less, or ask an administrator to change \
-                     the guarantees"
+                    "the reservation would take role '{role}' to {after} of '{name}', above its quota limit of \
+                     {limit}; reserve less, or ask an administrator to raise the limit"
                 );
-                violations.push(Violation { resource: name.clone(), limited_role: None, reason });
+                violations.push(Violation {
+                    resource: name.clone(),
+                    limited_role: Some(role.to_owned()),
+                    reason,
+                });
+            }
+
+            let guarantee = amount_of(&quota.guarantees, name);
+            unmet_before += (guarantee - before).max(0);
+            unmet_after += (guarantee - after).max(0);
+            if after <= before {
+                neediest = neediest.max((guarantee - after, role));
             }
         }
-        violations
+
+        // Guarantees may exceed the cluster. A role may then still reserve within its own.
+        if unmet_after > 0 && unmet_after - free_after > (unmet_before - free_before).max(0) {
+            let (unmet, role) = neediest;
+            let [left, unmet_after, unmet] = [free_after.max(0), unmet_after, unmet].map(to_units);
+            let reason = format!(
+                "the reservation would leave {left} of '{name}' free, but unmet quota guarantees need \
+                 {unmet_after}, of which {unmet} for role '{role}'; reserve less, or ask an administrator to change \
+                 the guarantees"
+            );
+            violations.push(Violation { resource: name.clone(), limited_role: None, reason });
+        }
     }
+    violations
 }
 
 fn amount_of(amounts: &Amounts, name: &str) -> i128 {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use tepui_proto::resources::Resources;
 
-use crate::allocator::Allocation;
+use crate::allocator::{Allocation, Allocator};
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, ExecutorId, FrameworkId};
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::master::drivers::HeldResources;
 use crate::registry::{Client, unallocated};
 
@@ -68,51 +68,40 @@ impl UsageTracker {
         self.mark_dirty(&allocation.agent);
     }
 
-    fn set_driver_resources(&mut self, resources: &Arc<HeldResources>) {
-        if !Arc::ptr_eq(&self.driver_resources, resources) {
+    /// Returns whether they were replaced.
+    pub(crate) fn set_driver_resources(&mut self, resources: &Arc<HeldResources>) -> bool {
+        let is_new = !Arc::ptr_eq(&self.driver_resources, resources);
+        if is_new {
             let before = std::mem::replace(&mut self.driver_resources, resources.clone());
             let differs = |agent: &&AgentId| before.get(*agent) != resources.get(*agent);
             for agent in before.keys().chain(resources.keys()).filter(differs) {
                 self.mark_dirty(agent);
             }
         }
+        is_new
     }
 
     pub(crate) fn reported(&self) -> &BTreeMap<AgentId, AgentUsage> {
         &self.reported
     }
-}
 
-impl Master {
-    /// Reports the usage changes of all touched agents to the allocator.
-    pub(crate) fn sync_usage(&mut self) {
-        if !Arc::ptr_eq(&self.usage.driver_resources, self.supervisor.held_resources()) {
-            self.queue.mark_changed();
-        }
-
-        self.usage.set_driver_resources(self.supervisor.held_resources());
-        for agent in std::mem::take(&mut self.usage.dirty) {
-            if self.usage.has_agent(&agent) {
-                self.sync_agent_usage(&agent);
-                self.queue_inverse_offers(&agent);
-            }
-        }
+    pub(crate) fn take_dirty(&mut self) -> BTreeSet<AgentId> {
+        std::mem::take(&mut self.dirty)
     }
 
-    fn sync_agent_usage(&mut self, agent: &AgentId) {
-        let current = self.usage_on(agent);
-        if self.usage.reported.get(agent) == Some(&current) {
+    pub(crate) fn sync_agent(&mut self, allocator: &mut Allocator, agent: &AgentId, current: AgentUsage) {
+        if self.reported.get(agent) == Some(&current) {
             return;
         }
 
-        let before = self.usage.reported.remove(agent).unwrap_or_default();
+        let before = self.reported.remove(agent).unwrap_or_default();
         for (client, old) in &before {
             let released = match current.get(client) {
                 Some(new) => old.saturating_sub(new),
                 None => old.clone(),
             };
             if !released.is_empty() {
-                self.allocator.recover(&client.0, &client.1, agent, &released);
+                allocator.recover(&client.0, &client.1, agent, &released);
             }
         }
 
@@ -122,31 +111,31 @@ impl Master {
                 None => new.clone(),
             };
             if !added.is_empty() {
-                self.allocator.charge(&client.0, &client.1, agent, &added);
+                allocator.charge(&client.0, &client.1, agent, &added);
             }
         }
 
         if !current.is_empty() {
-            self.usage.reported.insert(agent.clone(), current);
+            self.reported.insert(agent.clone(), current);
         }
     }
 
     /// Removes the agent and all its usage from the allocator.
-    pub(crate) fn remove_agent_usage(&mut self, agent: &AgentId) {
-        self.usage.known.remove(agent);
-        self.usage.reported.remove(agent);
-        self.allocator.remove_agent(agent);
+    pub(crate) fn remove_agent(&mut self, allocator: &mut Allocator, agent: &AgentId) {
+        self.known.remove(agent);
+        self.reported.remove(agent);
+        allocator.remove_agent(agent);
     }
 
     /// Computes the usage of an agent. It is empty for an unknown or unreachable agent.
-    pub(crate) fn usage_on(&self, agent: &AgentId) -> AgentUsage {
-        let reachable = self.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none());
+    pub(crate) fn usage_on(&self, cx: &Context, agent: &AgentId) -> AgentUsage {
+        let reachable = cx.registry.agents.get(agent).filter(|record| record.unreachable_ms.is_none());
         let Some(record) = reachable else { return AgentUsage::new() };
 
-        let mut held = self.registry.held_without(agent, self.reports.terminated_on(agent));
+        let mut held = cx.registry.held_without(agent, cx.reports.terminated_on(agent));
         let idle = self.idle_driver_resources(agent, &held);
-        self.add_pending_launches(agent, &mut held);
-        for offered in self.offers.on_agent(agent) {
+        add_pending_launches(cx, agent, &mut held);
+        for offered in cx.offers.on_agent(agent) {
             add(&mut held, &offered.framework, &offered.role, &offered.resources);
         }
 
@@ -162,7 +151,7 @@ impl Master {
     /// Returns the resources held for drivers on an agent that no driver task is using.
     fn idle_driver_resources(&self, agent: &AgentId, tasks: &AgentUsage) -> AgentUsage {
         let mut idle = AgentUsage::new();
-        for (role, wanted) in self.usage.driver_resources.get(agent).into_iter().flatten() {
+        for (role, wanted) in self.driver_resources.get(agent).into_iter().flatten() {
             let client = (FrameworkId::from(DRIVERS_FRAMEWORK), role.clone());
             let unused =
                 tasks.get(&client).map_or_else(|| wanted.clone(), |used| wanted.saturating_sub(used));
@@ -170,41 +159,41 @@ impl Master {
         }
         idle
     }
+}
 
-    /// Adds the resources of launches in flight. Whichever of them commit or fail, each executor is counted exactly
-    /// once: in the registry, in the launch that starts it, or else in a launch that depends on it.
-    fn add_pending_launches(&self, agent: &AgentId, held: &mut AgentUsage) {
-        if mutant!("launch-in-flight-not-charged") {
-            return;
-        }
+/// Adds the resources of launches in flight. Whichever of them commit or fail, each executor is counted exactly
+/// once: in the registry, in the launch that starts it, or else in a launch that depends on it.
+fn add_pending_launches(cx: &Context, agent: &AgentId, held: &mut AgentUsage) {
+    if mutant!("launch-in-flight-not-charged") {
+        return;
+    }
 
-        let charges = self.registry.charges.get(agent);
-        let charged = |framework: &FrameworkId, executor: &ExecutorId| {
-            charges.is_some_and(|charges| charges.holds_executor(framework, executor))
-        };
+    let charges = cx.registry.charges.get(agent);
+    let charged = |framework: &FrameworkId, executor: &ExecutorId| {
+        charges.is_some_and(|charges| charges.holds_executor(framework, executor))
+    };
 
-        let mut counted = BTreeSet::new();
-        let mut uncounted = Vec::new();
-        for launch in self.proposals.launches_on(agent) {
-            let mut amounts = launch.amounts.clone();
-            for (executor, resources) in launch.executors() {
-                let is_new = launch.new_executors.contains(&executor);
-                match (charged(&launch.framework, &executor), is_new) {
-                    // The registry already charges the executor that this launch was to start.
-                    (true, true) => amounts = amounts.saturating_sub(&resources),
-                    (true, false) => {}
-                    (false, true) => _ = counted.insert((launch.framework.clone(), executor)),
-                    // The launch that was to start this executor may have failed.
-                    (false, false) => uncounted.push((launch, executor, resources)),
-                }
+    let mut counted = BTreeSet::new();
+    let mut uncounted = Vec::new();
+    for launch in cx.proposals.launches_on(agent) {
+        let mut amounts = launch.amounts.clone();
+        for (executor, resources) in launch.executors() {
+            let is_new = launch.new_executors.contains(&executor);
+            match (charged(&launch.framework, &executor), is_new) {
+                // The registry already charges the executor that this launch was to start.
+                (true, true) => amounts = amounts.saturating_sub(&resources),
+                (true, false) => {}
+                (false, true) => _ = counted.insert((launch.framework.clone(), executor)),
+                // The launch that was to start this executor may have failed.
+                (false, false) => uncounted.push((launch, executor, resources)),
             }
-            add(held, &launch.framework, &launch.role, &amounts);
         }
+        add(held, &launch.framework, &launch.role, &amounts);
+    }
 
-        for (launch, executor, resources) in uncounted {
-            if counted.insert((launch.framework.clone(), executor)) {
-                add(held, &launch.framework, &launch.role, &resources);
-            }
+    for (launch, executor, resources) in uncounted {
+        if counted.insert((launch.framework.clone(), executor)) {
+            add(held, &launch.framework, &launch.role, &resources);
         }
     }
 }

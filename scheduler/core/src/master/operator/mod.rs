@@ -1,6 +1,5 @@
-//! Operator calls: dispatch, reservations and volumes, weights and quotas, and offer diagnostics.
+//! Operator calls: stores, reservations and volumes, weights and quotas, and offer diagnostics.
 
-pub(super) mod dispatch;
 pub(super) mod explain;
 pub(super) mod resources;
 pub(super) mod settings;

@@ -1,4 +1,4 @@
-//! Hands claimed room over to its demand: rescinds the offers that stand in the way, and makes directed offers.
+//! Plans the handover of claimed room to its demand: the offers that stand in the way, and the directed offers.
 //!
 //! A pass may be older than the last changes, so everything is checked again against the allocator's present state.
 
@@ -10,11 +10,12 @@ use tepui_proto::role::top_level;
 use tepui_proto::tepui::sharing::preemption::Cause;
 use tepui_proto::v1;
 
+use super::Queue;
 use super::demand::{Claim, ClaimKind, Origin, Spec};
 use super::view::DemandKey;
 use crate::allocator::{Allocation, Quantities, QuotaObstacle};
 use crate::ids::{AgentId, OfferId};
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::master::offers::lifecycle::OutstandingOffer;
 
 /// A directed offer is rescinded after this long. Its framework has asked for it, and others wait behind it.
@@ -40,12 +41,12 @@ impl DirectedOffer {
 }
 
 /// Some tasks of a claim, with resources that are free or only in ordinary offers.
-struct Grant {
-    agent: AgentId,
+pub(crate) struct Grant {
+    pub(crate) agent: AgentId,
     /// The claim's position on its agent.
     index: usize,
     tasks: u32,
-    resources: Resources,
+    pub(crate) resources: Resources,
 }
 
 /// When the offers that stand in a demand's way may be rescinded.
@@ -60,36 +61,48 @@ enum RescindPolicy {
 
 /// The deliveries of one allocation, before and after the allocator's plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Round {
+pub(crate) enum Round {
     Urgent,
     AfterSlice,
     AfterWholePlan,
 }
 
-impl Master {
-    /// Delivers the urgent claims that can be met. It precedes the allocator's plan, whose offers could otherwise use
-    /// up the guarantees and the headroom that the pass has counted on for these claims.
-    pub(crate) fn deliver_urgent_claims(&mut self) {
-        // The room that was held for a driver's restart looks free until the plan has placed that driver.
-        let mut held_on = self.queue.driver_demands.iter().filter_map(|demand| demand.held_on.as_ref());
-        if !held_on.any(|agent| self.allocator.is_offerable(agent)) {
-            self.deliver_round(Round::Urgent);
-        }
+/// What a demand can get in this round.
+pub(crate) struct Delivery {
+    spec: Arc<Spec>,
+    grants: Vec<Grant>,
+    policy: RescindPolicy,
+}
+
+impl Delivery {
+    pub(crate) fn is_for_driver(&self) -> bool {
+        !self.spec.takes_offers()
     }
 
-    /// Delivers every claim that can be met. It follows the allocator's plan, in which frameworks without demands had
-    /// the first refusal of claimed resources; `is_plan_complete` says whether that plan has reached every agent.
-    pub(crate) fn deliver_claims(&mut self, is_plan_complete: bool) {
-        self.deliver_round(if is_plan_complete { Round::AfterWholePlan } else { Round::AfterSlice });
+    pub(crate) fn grants(&self) -> &[Grant] {
+        &self.grants
     }
 
-    fn deliver_round(&mut self, round: Round) {
-        if self.queue.claims.is_empty() || self.queue.recovery.is_paused() {
-            return;
+    /// Returns the groups of grants that are made together or not at all.
+    pub(crate) fn units(&self) -> impl Iterator<Item = &[Grant]> {
+        self.grants.chunks(if self.spec.is_gang { self.grants.len() } else { 1 })
+    }
+}
+
+impl Queue {
+    /// The room that was held for a driver's restart looks free until the plan has placed that driver.
+    pub(crate) fn awaits_driver_restart(&self, cx: &Context) -> bool {
+        let mut held_on = self.driver_demands.iter().filter_map(|demand| demand.held_on.as_ref());
+        held_on.any(|agent| cx.allocator.is_offerable(agent))
+    }
+
+    pub(crate) fn list_claimed_agents(&self, round: Round) -> BTreeMap<DemandKey, Vec<AgentId>> {
+        if self.claims.is_empty() || self.recovery.is_paused() {
+            return BTreeMap::new();
         }
 
         let mut agents_by_demand: BTreeMap<DemandKey, Vec<AgentId>> = BTreeMap::new();
-        for (agent, claims) in &self.queue.claims {
+        for (agent, claims) in &self.claims {
             for claim in claims.iter().filter(|claim| round != Round::Urgent || claim.cause.is_some()) {
                 let agents = agents_by_demand.entry(claim.key.clone()).or_default();
                 if agents.last() != Some(agent) {
@@ -97,35 +110,29 @@ impl Master {
                 }
             }
         }
-        if agents_by_demand.is_empty() {
-            return;
-        }
-
-        self.sync_usage();
-        self.queue.evicted_room = self.measure_evicted_room();
-        let mut has_delivered = false;
-        for (key, agents) in agents_by_demand {
-            has_delivered |= self.deliver_demand(&key, &agents, round);
-        }
-
-        if has_delivered {
-            self.queue.mark_changed();
-            self.sync_driver_demands();
-            self.publish_claims();
-        }
+        agents_by_demand
     }
 
-    /// Returns whether any of its claims were met.
-    fn deliver_demand(&mut self, key: &DemandKey, agents: &[AgentId], round: Round) -> bool {
-        let now_ms = self.now.cluster_ms;
-        let grants = self.find_grants(key, agents);
-        let Some(entry) = self.queue.entries.get_mut(key) else { return false };
+    pub(crate) fn begin_deliveries(&mut self, cx: &Context) {
+        self.evicted_room = self.measure_evicted_room(cx);
+    }
+
+    pub(crate) fn plan_delivery(
+        &mut self,
+        cx: &Context,
+        key: &DemandKey,
+        agents: &[AgentId],
+        round: Round,
+    ) -> Option<Delivery> {
+        let now_ms = cx.now.cluster_ms;
+        let grants = self.find_grants(cx, key, agents);
+        let entry = self.entries.get_mut(key)?;
         if grants.is_empty() {
             // The urgent round has not looked at the demand's other claims.
             if round != Round::Urgent {
                 entry.blocked_since_ms = None;
             }
-            return false;
+            return None;
         }
 
         let spec = entry.spec.clone();
@@ -137,62 +144,34 @@ impl Master {
         } else if round == Round::AfterWholePlan || now_ms >= blocked_since_ms + FIRST_REFUSAL_MS {
             RescindPolicy::WhenIdle { blocked_since_ms }
         } else {
-            return false;
+            return None;
         };
-
-        if !spec.takes_offers() {
-            return self.place_driver(key, &spec, &grants);
-        }
-
-        let mut offers = Vec::new();
-        let unit_size = if spec.is_gang { grants.len() } else { 1 };
-        for unit in grants.chunks(unit_size) {
-            if self.clear_way(&spec, unit, policy) {
-                offers.extend(unit.iter().filter_map(|grant| self.make_directed_offer(key, &spec, grant)));
-                self.sync_usage();
-            }
-        }
-        if offers.is_empty() {
-            return false;
-        }
-
-        self.send_offers(&key.framework, offers);
-        self.remove_met_claims(agents);
-        if spec.origin == Origin::Plain {
-            self.queue.entries.remove(key);
-        } else if let Some(entry) = self.queue.entries.get_mut(key) {
-            entry.blocked_since_ms = None;
-        }
-        true
+        Some(Delivery { spec, grants, policy })
     }
 
-    fn place_driver(&mut self, key: &DemandKey, spec: &Spec, grants: &[Grant]) -> bool {
-        let [grant] = grants else { return false };
-        let is_waiting =
-            self.supervisor.demands(&self.registry, self.now).iter().any(|it| *it.driver == *key.name);
-        if !is_waiting || !self.clear_way(spec, grants, RescindPolicy::AtOnce) {
-            return false;
+    pub(crate) fn record_offered(&mut self, key: &DemandKey, delivery: &Delivery, agents: &[AgentId]) {
+        self.remove_met_claims(agents);
+        if delivery.spec.origin == Origin::Plain {
+            self.entries.remove(key);
+        } else if let Some(entry) = self.entries.get_mut(key) {
+            entry.blocked_since_ms = None;
         }
+    }
 
-        self.with_supervisor(|supervisor, cx| {
-            supervisor.place(cx, &key.name, &grant.agent, &grant.resources)
-        });
-        self.sync_usage();
-        if let Some(claim) =
-            self.queue.claims.get_mut(&grant.agent).and_then(|claims| claims.get_mut(grant.index))
+    pub(crate) fn record_placed(&mut self, grant: &Grant) {
+        if let Some(claim) = self.claims.get_mut(&grant.agent).and_then(|claims| claims.get_mut(grant.index))
         {
             claim.tasks = 0;
         }
         self.remove_met_claims(std::slice::from_ref(&grant.agent));
-        true
     }
 
     /// Returns what the demand's claims on these agents can get. A gang gets all or nothing.
-    fn find_grants(&self, key: &DemandKey, agents: &[AgentId]) -> Vec<Grant> {
-        let Some(entry) = self.queue.entries.get(key) else { return Vec::new() };
+    fn find_grants(&self, cx: &Context, key: &DemandKey, agents: &[AgentId]) -> Vec<Grant> {
+        let Some(entry) = self.entries.get(key) else { return Vec::new() };
         let spec = &entry.spec;
         let is_wanted = match spec.origin {
-            Origin::Stated | Origin::Plain => self.allocator.wants_offers(&key.framework, spec.role()),
+            Origin::Stated | Origin::Plain => cx.allocator.wants_offers(&key.framework, spec.role()),
             Origin::Driver(_) => true,
             Origin::Anticipated => false,
         };
@@ -200,24 +179,24 @@ impl Master {
             return Vec::new();
         }
 
-        let directed = self.offers.directed().filter_map(|offered| offered.directed.as_ref());
+        let directed = cx.offers.directed().filter_map(|offered| offered.directed.as_ref());
         let offered: u32 =
             directed.filter(|directed| directed.key == *key).map(|directed| directed.tasks).sum();
         let mut missing = entry.count.saturating_sub(offered);
         let mut grants = Vec::new();
-        for agent in agents.iter().filter(|agent| self.allocator.is_offerable(agent)) {
-            if spec.takes_offers() && self.are_volumes_on_offer(agent, spec) {
+        for agent in agents.iter().filter(|agent| cx.allocator.is_offerable(agent)) {
+            if spec.takes_offers() && are_volumes_on_offer(cx, agent, spec) {
                 continue;
             }
 
-            let free = self.allocator.free(agent);
+            let free = cx.allocator.free(agent);
             let mut with_offers = free.clone();
-            for offered in self.offers.on_agent(agent).filter(|offered| offered.directed.is_none()) {
+            for offered in cx.offers.on_agent(agent).filter(|offered| offered.directed.is_none()) {
                 with_offers += &offered.resources.exclusive();
             }
 
             let before = grants.len();
-            self.add_grants(key, spec, agent, [free, with_offers], &mut missing, &mut grants);
+            self.add_grants(cx, key, spec, agent, [free, with_offers], &mut missing, &mut grants);
             if spec.is_gang && grants.len() == before {
                 break;
             }
@@ -226,20 +205,11 @@ impl Master {
         if spec.is_gang && missing > 0 { Vec::new() } else { grants }
     }
 
-    /// Returns whether a directed offer holds the role's volumes on this agent. The next one may need some of those.
-    fn are_volumes_on_offer(&self, agent: &AgentId, spec: &Spec) -> bool {
-        self.offers.on_agent(agent).any(|offered| {
-            let mut resources = offered.resources.iter();
-            offered.directed.is_some()
-                && offered.role == *spec.role()
-                && resources.any(|(identity, _)| identity.persistence_id().is_some() && !identity.is_shared())
-        })
-    }
-
     /// Adds the grants of the demand's claims on one agent. Each comes from the first of the pools that has room for
     /// it, after the claims that are ahead of it.
     fn add_grants(
         &self,
+        cx: &Context,
         key: &DemandKey,
         spec: &Arc<Spec>,
         agent: &AgentId,
@@ -247,8 +217,8 @@ impl Master {
         missing: &mut u32,
         grants: &mut Vec<Grant>,
     ) {
-        for (index, claim) in self.queue.claims.get(agent).into_iter().flatten().enumerate() {
-            let is_too_late = matches!(claim.kind, ClaimKind::Backfill { offer_by_ms, .. } if offer_by_ms < self.now.cluster_ms);
+        for (index, claim) in self.claims.get(agent).into_iter().flatten().enumerate() {
+            let is_too_late = matches!(claim.kind, ClaimKind::Backfill { offer_by_ms, .. } if offer_by_ms < cx.now.cluster_ms);
             let is_own = claim.key == *key && Arc::ptr_eq(&claim.spec, spec) && !is_too_late;
             let needed = if spec.is_gang { claim.tasks } else { 1 };
             let pool =
@@ -261,7 +231,7 @@ impl Master {
             };
 
             let tasks = spec.shape.count_in(pool).min(claim.tasks).min(*missing);
-            let resources = spec.shape.select_from_port(pool, tasks, self.queue.next_port);
+            let resources = spec.shape.select_from_port(pool, tasks, self.next_port);
             for pool in &mut pools {
                 *pool = pool.saturating_sub(&resources);
             }
@@ -270,53 +240,52 @@ impl Master {
         }
     }
 
-    /// Rescinds the offers that hold the grants' resources or their quota, and returns whether the grants can be made.
-    /// Nothing is rescinded unless they then can.
-    fn clear_way(&mut self, spec: &Spec, grants: &[Grant], policy: RescindPolicy) -> bool {
-        let Some(blockers) = self.find_blockers(spec, grants) else { return false };
+    /// Returns the offers to rescind for these grants, or `None` if they cannot be made now.
+    pub(crate) fn plan_rescissions(
+        &mut self,
+        cx: &Context,
+        delivery: &Delivery,
+        grants: &[Grant],
+    ) -> Option<Vec<OfferId>> {
+        let blockers = self.find_blockers(cx, &delivery.spec, grants)?;
 
-        let rescind_at_ms = |id: &OfferId| match policy {
+        let rescind_at_ms = |id: &OfferId| match delivery.policy {
             RescindPolicy::AtOnce => 0,
             RescindPolicy::WhenIdle { .. } if mutant!("idle-offers-kept") => u64::MAX,
             RescindPolicy::WhenIdle { blocked_since_ms } => {
-                let made_ms = self.offers.get(id).map_or(0, |offered| offered.made_ms);
-                made_ms.min(blocked_since_ms).saturating_add(self.config.queue.idle_offer_ms)
+                let made_ms = cx.offers.get(id).map_or(0, |offered| offered.made_ms);
+                made_ms.min(blocked_since_ms).saturating_add(cx.config.queue.idle_offer_ms)
             }
         };
         let due_ms = blockers.iter().map(rescind_at_ms).max().unwrap_or(0);
-        if due_ms > self.now.cluster_ms {
-            self.queue.pacing.wake_at(due_ms);
-            return false;
+        if due_ms > cx.now.cluster_ms {
+            self.pacing.wake_at(due_ms);
+            return None;
         }
-
-        for id in &blockers {
-            self.rescind(id);
-        }
-        self.sync_usage();
-        true
+        Some(blockers)
     }
 
     /// Returns the ordinary offers that must go, or `None` if quotas forbid the grants even without any.
-    fn find_blockers(&self, spec: &Spec, grants: &[Grant]) -> Option<Vec<OfferId>> {
+    fn find_blockers(&self, cx: &Context, spec: &Spec, grants: &[Grant]) -> Option<Vec<OfferId>> {
         let mut wanted: BTreeMap<&AgentId, Resources> = BTreeMap::new();
         let mut amounts = Quantities::default();
         for grant in grants {
             *wanted.entry(&grant.agent).or_default() += &grant.resources;
-            amounts = amounts.plus(&self.allocator.measure_unreserved(&grant.resources));
+            amounts = amounts.plus(&cx.allocator.measure_unreserved(&grant.resources));
         }
 
-        let mut quotas = self.allocator.quota_outlook();
+        let mut quotas = cx.allocator.quota_outlook();
         let mut blockers = Vec::new();
         for (agent, wanted) in wanted {
-            let mut lacking = wanted.saturating_sub(&self.allocator.free(agent));
-            for id in self.offers.of_agent(agent) {
-                let Some(offered) = self.offers.get(&id).filter(|offered| offered.directed.is_none()) else {
+            let mut lacking = wanted.saturating_sub(&cx.allocator.free(agent));
+            for id in cx.offers.of_agent(agent) {
+                let Some(offered) = cx.offers.get(&id).filter(|offered| offered.directed.is_none()) else {
                     continue;
                 };
                 let rest = lacking.saturating_sub(&offered.resources);
                 if rest != lacking {
                     lacking = rest;
-                    quotas.release(&offered.role, &self.allocator.measure_unreserved(&offered.resources));
+                    quotas.release(&offered.role, &cx.allocator.measure_unreserved(&offered.resources));
                     blockers.push(id);
                 }
             }
@@ -326,13 +295,13 @@ impl Master {
             |grant: &Grant| self.claim_of(grant).is_some_and(|claim| claim.kind == ClaimKind::Evicting);
         let follows_eviction = grants.iter().all(is_evicting);
         if !follows_eviction {
-            quotas.withhold(&self.queue.evicted_room);
+            quotas.withhold(&self.evicted_room);
         }
 
         let is_other = |(id, offered): &(&OfferId, &OutstandingOffer)| {
             offered.directed.is_none() && !blockers.contains(id)
         };
-        let mut others = self.offers.all().filter(is_other);
+        let mut others = cx.offers.all().filter(is_other);
         let mut for_quota = Vec::new();
         while let Some(obstacle) = quotas.find_obstacle(spec.role(), &amounts, &Quantities::default()) {
             // The victims have made up for the headroom, so the role only gives back what it was offered meanwhile.
@@ -350,7 +319,7 @@ impl Master {
                 return None;
             };
 
-            quotas.release(&offered.role, &self.allocator.measure_unreserved(&offered.resources));
+            quotas.release(&offered.role, &cx.allocator.measure_unreserved(&offered.resources));
             for_quota.push(id.clone());
         }
 
@@ -359,22 +328,22 @@ impl Master {
     }
 
     /// Returns the free resources that evictions have made for demands outside a guarantee. They cannot meet one.
-    fn measure_evicted_room(&self) -> Quantities {
+    fn measure_evicted_room(&self, cx: &Context) -> Quantities {
         let mut room = Quantities::default();
-        if self.registry.quotas.is_empty() {
+        if cx.registry.quotas.is_empty() {
             return room;
         }
 
-        let quotas = self.allocator.quota_outlook();
-        for (agent, claims) in &self.queue.claims {
+        let quotas = cx.allocator.quota_outlook();
+        for (agent, claims) in &self.claims {
             let mut evicting = claims.iter().filter(|claim| claim.kind == ClaimKind::Evicting).peekable();
             if evicting.peek().is_none() {
                 continue;
             }
 
-            let mut free = self.allocator.free(agent);
+            let mut free = cx.allocator.free(agent);
             for claim in evicting {
-                let taken = self.allocator.measure_unreserved(&claim.take_from(&mut free));
+                let taken = cx.allocator.measure_unreserved(&claim.take_from(&mut free));
                 if quotas.count_guaranteed(claim.spec.role(), &taken) == 0 {
                     room = room.plus(&taken);
                 }
@@ -383,19 +352,27 @@ impl Master {
         room
     }
 
-    fn make_directed_offer(&mut self, key: &DemandKey, spec: &Arc<Spec>, grant: &Grant) -> Option<v1::Offer> {
-        let claim = self.queue.claims.get_mut(&grant.agent)?.get_mut(grant.index)?;
+    /// Takes a grant out of its claim, and returns the offer to make for it.
+    pub(crate) fn redeem(
+        &mut self,
+        cx: &Context,
+        key: &DemandKey,
+        delivery: &Delivery,
+        grant: &Grant,
+    ) -> Option<(Allocation, DirectedOffer)> {
+        let spec = &delivery.spec;
+        let claim = self.claims.get_mut(&grant.agent)?.get_mut(grant.index)?;
         claim.tasks -= grant.tasks;
         let follows_eviction = claim.kind == ClaimKind::Evicting;
         let is_replacement = claim.cause == Some(Cause::Replacement);
         if let Some(last_port) = grant.resources.ports().numbers().last() {
-            self.queue.next_port = last_port + 1;
+            self.next_port = last_port + 1;
         }
 
         // A demand does not list its persistent volumes, so the role's free ones on the agent come with the offer.
         let mut resources = grant.resources.clone();
-        resources += &self.find_free_volumes(key, spec, grant);
-        resources += &self.find_preferred_ports(spec, grant);
+        resources += &find_free_volumes(cx, key, spec, grant);
+        resources += &find_preferred_ports(cx, spec, grant);
 
         let allocation = Allocation {
             agent: grant.agent.clone(),
@@ -411,57 +388,66 @@ impl Master {
             follows_eviction,
             is_replacement,
         };
-        self.make_offer(&allocation, Some(directed))
-    }
-
-    fn find_free_volumes(&self, key: &DemandKey, spec: &Spec, grant: &Grant) -> Resources {
-        use v1::framework_info::capability::Type as Capability;
-        let Some(framework) = self.registry.frameworks.get(&key.framework) else { return Resources::new() };
-
-        let mut free = self.allocator.free(&grant.agent).saturating_sub(&grant.resources);
-        // The allocator is not yet charged with the other offers of a gang.
-        for offered in self.offers.on_agent(&grant.agent) {
-            free = free.less(&offered.resources);
-        }
-        free.filter(|identity| {
-            identity.persistence_id().is_some()
-                && identity.is_allocatable_to(spec.role())
-                && (!identity.is_shared() || framework.has_capability(Capability::SharedResources))
-                && (!identity.is_refined() || framework.has_capability(Capability::ReservationRefinement))
-        })
-    }
-
-    fn find_preferred_ports(&self, spec: &Spec, grant: &Grant) -> Resources {
-        let mut found = Resources::new();
-        if spec.preferred_ports.is_empty() {
-            return found;
-        }
-
-        let mut free = self.allocator.free(&grant.agent).saturating_sub(&grant.resources);
-        for offered in self.offers.on_agent(&grant.agent) {
-            free = free.less(&offered.resources);
-        }
-        for (identity, amount) in free.unreserved().iter().filter(|(identity, _)| identity.name() == "ports")
-        {
-            if let Amount::Ranges(ports) = amount {
-                let common = ports.difference(&ports.difference(&spec.preferred_ports));
-                found.insert(identity.clone(), Amount::Ranges(common));
-            }
-        }
-        found
+        Some((allocation, directed))
     }
 
     fn claim_of(&self, grant: &Grant) -> Option<&Claim> {
-        self.queue.claims.get(&grant.agent)?.get(grant.index)
+        self.claims.get(&grant.agent)?.get(grant.index)
     }
 
     fn remove_met_claims(&mut self, agents: &[AgentId]) {
         for agent in agents {
-            let Some(claims) = self.queue.claims.get_mut(agent) else { continue };
+            let Some(claims) = self.claims.get_mut(agent) else { continue };
             claims.retain(|claim| claim.tasks > 0);
             if claims.is_empty() {
-                self.queue.claims.remove(agent);
+                self.claims.remove(agent);
             }
         }
     }
+}
+
+/// Returns whether a directed offer holds the role's volumes on this agent. The next one may need some of those.
+fn are_volumes_on_offer(cx: &Context, agent: &AgentId, spec: &Spec) -> bool {
+    cx.offers.on_agent(agent).any(|offered| {
+        let mut resources = offered.resources.iter();
+        offered.directed.is_some()
+            && offered.role == *spec.role()
+            && resources.any(|(identity, _)| identity.persistence_id().is_some() && !identity.is_shared())
+    })
+}
+
+fn find_free_volumes(cx: &Context, key: &DemandKey, spec: &Spec, grant: &Grant) -> Resources {
+    use v1::framework_info::capability::Type as Capability;
+    let Some(framework) = cx.registry.frameworks.get(&key.framework) else { return Resources::new() };
+
+    let mut free = cx.allocator.free(&grant.agent).saturating_sub(&grant.resources);
+    // The allocator is not yet charged with the other offers of a gang.
+    for offered in cx.offers.on_agent(&grant.agent) {
+        free = free.less(&offered.resources);
+    }
+    free.filter(|identity| {
+        identity.persistence_id().is_some()
+            && identity.is_allocatable_to(spec.role())
+            && (!identity.is_shared() || framework.has_capability(Capability::SharedResources))
+            && (!identity.is_refined() || framework.has_capability(Capability::ReservationRefinement))
+    })
+}
+
+fn find_preferred_ports(cx: &Context, spec: &Spec, grant: &Grant) -> Resources {
+    let mut found = Resources::new();
+    if spec.preferred_ports.is_empty() {
+        return found;
+    }
+
+    let mut free = cx.allocator.free(&grant.agent).saturating_sub(&grant.resources);
+    for offered in cx.offers.on_agent(&grant.agent) {
+        free = free.less(&offered.resources);
+    }
+    for (identity, amount) in free.unreserved().iter().filter(|(identity, _)| identity.name() == "ports") {
+        if let Amount::Ranges(ports) = amount {
+            let common = ports.difference(&ports.difference(&spec.preferred_ports));
+            found.insert(identity.clone(), Amount::Ranges(common));
+        }
+    }
+    found
 }

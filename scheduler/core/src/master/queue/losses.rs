@@ -9,8 +9,9 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::sharing::{TaskTraits, Workload};
 use tepui_proto::v1::{self, TaskState, task_status::Reason};
 
+use super::Queue;
 use crate::ids::{self, AgentId, FrameworkId, TaskId, TaskKey};
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::registry::{TaskRecord, role_of, unallocated};
 use crate::status::wall_ms_of;
 
@@ -145,12 +146,11 @@ impl Losses {
     }
 }
 
-impl Master {
+impl Queue {
     /// Records a loss if this status update reports one, and cancels it if the task has returned.
-    pub(crate) fn track_loss(&mut self, framework: &FrameworkId, status: &v1::TaskStatus) {
+    pub(crate) fn track_loss(&mut self, cx: &Context, framework: &FrameworkId, status: &v1::TaskStatus) {
         // Reconciliation repeats old states, and reports the tasks of a silent host as running.
-        let may_have_returned =
-            status.state() == TaskState::TaskRunning && self.queue.losses.has_any(framework);
+        let may_have_returned = status.state() == TaskState::TaskRunning && self.losses.has_any(framework);
         if !(may_have_returned || may_be_loss(status.state()))
             || status.reason == Some(Reason::Reconciliation as i32)
         {
@@ -160,79 +160,55 @@ impl Master {
         let key = TaskKey { framework: framework.clone(), task: ids::from_wire(status.task_id.as_ref()) };
         if may_have_returned {
             // A task that its framework has given up is killed when it returns, and still needs its replacement.
-            let is_given_up = self.registry.tasks.get(&key).is_some_and(|row| row.kill_requested);
-            if !is_given_up && let Some(losses) = self.queue.losses.by_framework.get_mut(framework) {
+            let is_given_up = cx.registry.tasks.get(&key).is_some_and(|row| row.kill_requested);
+            if !is_given_up && let Some(losses) = self.losses.by_framework.get_mut(framework) {
                 losses.remove(&key.task);
             }
             return;
         }
 
         let in_history = || {
-            let recent = self.registry.history.get(framework)?.iter().rev();
+            let recent = cx.registry.history.get(framework)?.iter().rev();
             recent.take(RECENT_HISTORY).find(|row| row.key == key)
         };
-        let Some(row) = self.registry.tasks.get(&key).or_else(in_history) else { return };
-        if let Some(loss) = self.classify_loss(&row.decode(), status.state(), self.now.wall_ms) {
-            self.queue.losses.insert(&key, loss);
-            self.queue.mark_changed();
+        let Some(row) = cx.registry.tasks.get(&key).or_else(in_history) else { return };
+        if let Some(loss) = classify_loss(cx, &row.decode(), status.state(), cx.now.wall_ms) {
+            self.losses.insert(&key, loss);
+            self.mark_changed();
         }
-    }
-
-    /// Returns the loss of a task that reached `state` at this wall-clock time, if that is one.
-    fn classify_loss(&self, record: &TaskRecord, state: TaskState, lost_wall_ms: u64) -> Option<Loss> {
-        let age_ms = self.now.wall_ms.saturating_sub(lost_wall_ms);
-        if !may_be_loss(state) || age_ms >= LOSS_LIFETIME_MS {
-            return None;
-        }
-
-        let agent = self.registry.agents.get(&record.agent_id());
-        let state = if agent.is_none_or(|agent| agent.unreachable_ms.is_some()) {
-            // A kill marker proves nothing here, because frameworks kill an unreachable task in case it returns.
-            LossState::HostLost
-        } else if record.kill.is_some() {
-            return None;
-        } else {
-            let uptime_ms = lost_wall_ms.saturating_sub(started_wall_ms(record)?);
-            let has_host_failed = state != TaskState::TaskFailed && state != TaskState::TaskLost;
-            (has_host_failed || uptime_ms >= MIN_UPTIME_MS).then_some(LossState::TaskFailed)?
-        };
-        Loss::of(record, state, self.now.cluster_ms + LOSS_LIFETIME_MS - age_ms)
     }
 
     /// Counts the services on a silent host as lost, because their frameworks may replace them at once.
-    pub(crate) fn suspect_services_on(&mut self, agent: &AgentId) {
-        let expires_at_ms = self.now.cluster_ms + LOSS_LIFETIME_MS;
-        for row in
-            self.registry.rows_on(agent).filter(|row| !row.kill_requested && !row.state().is_terminal())
+    pub(crate) fn suspect_services_on(&mut self, cx: &Context, agent: &AgentId) {
+        let expires_at_ms = cx.now.cluster_ms + LOSS_LIFETIME_MS;
+        for row in cx.registry.rows_on(agent).filter(|row| !row.kill_requested && !row.state().is_terminal())
         {
             if let Some(loss) = Loss::of(&row.decode(), LossState::Suspected, expires_at_ms) {
-                self.queue.losses.insert(&row.key, loss);
+                self.losses.insert(&row.key, loss);
             }
         }
     }
 
     pub(crate) fn clear_suspected_services(&mut self, agent: &AgentId) {
-        self.queue.losses.retain(|loss| loss.state != LossState::Suspected || loss.agent != *agent);
+        self.losses.retain(|loss| loss.state != LossState::Suspected || loss.agent != *agent);
     }
 
     /// Reads a framework's earlier losses from the registry, once in a leadership. Each service that it has started
     /// after a loss counts as that one's replacement.
-    pub(super) fn restore_losses(&mut self, framework: &FrameworkId) {
-        if !self.queue.losses.restored.insert(framework.clone()) {
+    pub(super) fn restore_losses(&mut self, cx: &Context, framework: &FrameworkId) {
+        if !self.losses.restored.insert(framework.clone()) {
             return;
         }
 
-        let unreachable =
-            self.registry.unreachable_of(framework).filter_map(|key| self.registry.tasks.get(key));
-        let ended = self.registry.history.get(framework).into_iter().flatten();
-        let agent_timeout_ms =
-            self.config.agent_ping_interval_ms * u64::from(self.config.agent_ping_timeouts);
+        let unreachable = cx.registry.unreachable_of(framework).filter_map(|key| cx.registry.tasks.get(key));
+        let ended = cx.registry.history.get(framework).into_iter().flatten();
+        let agent_timeout_ms = cx.config.agent_ping_interval_ms * u64::from(cx.config.agent_ping_timeouts);
         let mut losses = Vec::new();
         for row in unreachable.chain(ended).filter(|row| may_be_loss(row.state())) {
             let record = row.decode();
             let reported_wall_ms = record.last_status.as_ref().and_then(wall_ms_of);
             let Some(lost_wall_ms) = row.unreachable_wall_ms.or(reported_wall_ms) else { continue };
-            if let Some(loss) = self.classify_loss(&record, row.state(), lost_wall_ms) {
+            if let Some(loss) = classify_loss(cx, &record, row.state(), lost_wall_ms) {
                 // A framework may have given up a silent task, and replaced it, before its agent was unreachable.
                 let lead_ms = if row.kill_requested { agent_timeout_ms } else { 0 };
                 losses.push((lost_wall_ms.saturating_sub(lead_ms), row.key.clone(), loss));
@@ -242,34 +218,55 @@ impl Master {
             return;
         }
 
-        let mut starts = self.list_service_starts(framework);
+        let mut starts = list_service_starts(cx, framework);
         losses.sort_by_key(|(lost_wall_ms, ..)| *lost_wall_ms);
         for (lost_wall_ms, key, mut loss) in losses.into_iter().rev() {
             if starts.pop_if(|started_wall_ms| *started_wall_ms >= lost_wall_ms).is_some() {
                 loss.state = LossState::Replaced;
             }
-            self.queue.losses.insert(&key, loss);
+            self.losses.insert(&key, loss);
         }
     }
+}
 
-    /// Returns the wall-clock times at which the framework's services started, in ascending order.
-    fn list_service_starts(&self, framework: &FrameworkId) -> Vec<u64> {
-        let live = self.registry.tasks_of(framework).into_iter().filter_map(|key| self.registry.task(&key));
-        let live = live.filter(|record| record.unreachable_wall_ms.is_none());
-        let ended = self.registry.history.get(framework).into_iter().flatten().map(|row| row.decode());
-        let is_service = |record: &TaskRecord| {
-            let labels = record.task.as_ref().and_then(|task| task.labels.as_ref());
-            TaskTraits::from_labels(labels).workload == Workload::Service
-        };
-        let start_of = |record: TaskRecord| {
-            let is_starting = matches!(record.state(), TaskState::TaskStaging | TaskState::TaskStarting);
-            if is_starting { Some(self.now.wall_ms) } else { started_wall_ms(&record) }
-        };
-
-        let mut starts: Vec<u64> = live.chain(ended).filter(is_service).filter_map(start_of).collect();
-        starts.sort_unstable();
-        starts
+/// Returns the loss of a task that reached `state` at this wall-clock time, if that is one.
+fn classify_loss(cx: &Context, record: &TaskRecord, state: TaskState, lost_wall_ms: u64) -> Option<Loss> {
+    let age_ms = cx.now.wall_ms.saturating_sub(lost_wall_ms);
+    if !may_be_loss(state) || age_ms >= LOSS_LIFETIME_MS {
+        return None;
     }
+
+    let agent = cx.registry.agents.get(&record.agent_id());
+    let state = if agent.is_none_or(|agent| agent.unreachable_ms.is_some()) {
+        // A kill marker proves nothing here, because frameworks kill an unreachable task in case it returns.
+        LossState::HostLost
+    } else if record.kill.is_some() {
+        return None;
+    } else {
+        let uptime_ms = lost_wall_ms.saturating_sub(started_wall_ms(record)?);
+        let has_host_failed = state != TaskState::TaskFailed && state != TaskState::TaskLost;
+        (has_host_failed || uptime_ms >= MIN_UPTIME_MS).then_some(LossState::TaskFailed)?
+    };
+    Loss::of(record, state, cx.now.cluster_ms + LOSS_LIFETIME_MS - age_ms)
+}
+
+/// Returns the wall-clock times at which the framework's services started, in ascending order.
+fn list_service_starts(cx: &Context, framework: &FrameworkId) -> Vec<u64> {
+    let live = cx.registry.tasks_of(framework).into_iter().filter_map(|key| cx.registry.task(&key));
+    let live = live.filter(|record| record.unreachable_wall_ms.is_none());
+    let ended = cx.registry.history.get(framework).into_iter().flatten().map(|row| row.decode());
+    let is_service = |record: &TaskRecord| {
+        let labels = record.task.as_ref().and_then(|task| task.labels.as_ref());
+        TaskTraits::from_labels(labels).workload == Workload::Service
+    };
+    let start_of = |record: TaskRecord| {
+        let is_starting = matches!(record.state(), TaskState::TaskStaging | TaskState::TaskStarting);
+        if is_starting { Some(cx.now.wall_ms) } else { started_wall_ms(&record) }
+    };
+
+    let mut starts: Vec<u64> = live.chain(ended).filter(is_service).filter_map(start_of).collect();
+    starts.sort_unstable();
+    starts
 }
 
 fn may_be_loss(state: TaskState) -> bool {

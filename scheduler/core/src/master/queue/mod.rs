@@ -12,12 +12,12 @@
 
 mod allocation;
 mod backoff;
-mod delivery;
+pub(super) mod delivery;
 mod demand;
 mod departures;
 mod losses;
 mod planning;
-mod preemption;
+pub(super) mod preemption;
 mod recovery;
 mod request;
 mod table;

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use super::Queue;
 use super::departures::beneficiary_of;
 use super::view::DemandKey;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK};
-use crate::master::core::{Master, Peer};
+use crate::master::Context;
+use crate::master::offers::usage::UsageTracker;
 use crate::registry::TaskRow;
 use crate::status::wall_ms_of;
 
@@ -53,12 +55,13 @@ impl Recovery {
     }
 }
 
-impl Master {
-    /// Advances the recovery, and returns when to do so again.
-    pub(super) fn recover_evictions(&mut self) -> Option<u64> {
-        let now_ms = self.now.cluster_ms;
-        let mut pause = match std::mem::replace(&mut self.queue.recovery, Recovery::Done) {
-            Recovery::NotStarted => self.read_kill_markers(),
+impl Queue {
+    /// Advances the recovery. While there is one, returns whether offers must pause.
+    pub(crate) fn recover_evictions(&mut self, cx: &Context, usage: &UsageTracker) -> Option<bool> {
+        let now_ms = cx.now.cluster_ms;
+        self.pacing.wake_ms = None;
+        let mut pause = match std::mem::replace(&mut self.recovery, Recovery::Done) {
+            Recovery::NotStarted => self.read_kill_markers(cx),
             Recovery::Paused(pause) => pause,
             Recovery::Resuming(_) | Recovery::Done => return None,
         };
@@ -66,35 +69,31 @@ impl Master {
             return None;
         }
 
-        if self.have_all_returned(&pause) {
+        if have_all_returned(cx, usage, &pause) {
             pause.until_ms = pause.until_ms.min(now_ms + STATEMENT_MS);
         }
-        let is_paused = now_ms < pause.until_ms;
-        self.allocator.pause_offers(is_paused);
-        if is_paused {
-            self.queue.recovery = Recovery::Paused(pause);
-            return Some(now_ms + POLL_INTERVAL_MS);
+        if now_ms < pause.until_ms {
+            self.recovery = Recovery::Paused(pause);
+            self.pacing.wake_at(now_ms + POLL_INTERVAL_MS);
+            return Some(true);
         }
 
-        self.queue.recovery = Recovery::Resuming(pause.beneficiaries);
-        self.queue.force_pass();
-        None
+        self.recovery = Recovery::Resuming(pause.beneficiaries);
+        self.force_pass();
+        Some(false)
     }
 
-    fn read_kill_markers(&mut self) -> Pause {
-        let now = self.now;
+    fn read_kill_markers(&mut self, cx: &Context) -> Pause {
+        let now = cx.now;
         let mut pause = Pause { until_ms: now.cluster_ms + MAX_PAUSE_MS, ..Pause::default() };
         let is_recent = |row: &TaskRow| {
             let ended_wall_ms = row.last_status().as_ref().and_then(wall_ms_of);
             ended_wall_ms.is_none_or(|wall_ms| now.wall_ms < wall_ms.saturating_add(RECENT_MS))
         };
 
-        let killed = self
-            .registry
-            .tasks
-            .values()
-            .filter(|row| row.kill_requested && row.unreachable_wall_ms.is_none());
-        let ended = self.registry.history.values().flat_map(|history| {
+        let killed =
+            cx.registry.tasks.values().filter(|row| row.kill_requested && row.unreachable_wall_ms.is_none());
+        let ended = cx.registry.history.values().flat_map(|history| {
             history.iter().rev().filter(|row| row.kill_requested).take_while(|row| is_recent(row))
         });
         for row in killed.chain(ended) {
@@ -104,21 +103,20 @@ impl Master {
                 pause.agents.insert(row.agent.clone());
             }
             if !row.state().is_terminal() {
-                self.queue.departures.insert(&row.key, preemption.map(|boxed| *boxed), now.cluster_ms);
+                self.departures.insert(&row.key, preemption.map(|boxed| *boxed), now.cluster_ms);
             }
         }
         pause
     }
+}
 
-    fn have_all_returned(&self, pause: &Pause) -> bool {
-        let has_framework_returned = |key: &DemandKey| {
-            key.framework.as_str() == DRIVERS_FRAMEWORK
-                || !self.registry.frameworks.contains_key(&key.framework)
-                || self.framework_stream(&key.framework).is_some()
-        };
-        let has_agent_returned =
-            |agent: &AgentId| !self.usage.has_agent(agent) || self.is_connected(&Peer::Agent(agent.clone()));
+fn have_all_returned(cx: &Context, usage: &UsageTracker, pause: &Pause) -> bool {
+    let has_framework_returned = |key: &DemandKey| {
+        key.framework.as_str() == DRIVERS_FRAMEWORK
+            || !cx.registry.frameworks.contains_key(&key.framework)
+            || cx.framework_stream(&key.framework).is_some()
+    };
+    let has_agent_returned = |agent: &AgentId| !usage.has_agent(agent) || cx.is_registered(agent);
 
-        pause.beneficiaries.iter().all(has_framework_returned) && pause.agents.iter().all(has_agent_returned)
-    }
+    pause.beneficiaries.iter().all(has_framework_returned) && pause.agents.iter().all(has_agent_returned)
 }

@@ -1,4 +1,4 @@
-//! Handler of the REQUEST call, which replaces a framework's demands.
+//! The REQUEST call, which replaces a framework's demands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,15 +7,17 @@ use tepui_jobs_status::constraint::{Constraint, ConstraintError};
 use tepui_proto::resources::{Ranges, ResourceError, Resources};
 use tepui_proto::sharing::MAX_DEMANDS;
 use tepui_proto::tepui::sharing::Demand;
+use tepui_proto::v1;
 use tepui_proto::v1::framework_info::capability::Type as Capability;
-use tepui_proto::v1::{self, scheduler::call};
+use tepui_proto::v1::scheduler::call;
 
+use super::Queue;
 use super::demand::{Origin, Spec};
 use super::table::Statement;
 use super::view::DemandKey;
 use crate::allocator::TaskShape;
 use crate::ids::{AgentId, FrameworkId};
-use crate::master::core::Master;
+use crate::master::{Context, Outbox};
 use crate::registry::FrameworkRecord;
 
 const MAX_NAME_BYTES: usize = 256;
@@ -49,43 +51,51 @@ enum RequestError {
     Constraint(String, ConstraintError),
 }
 
-impl Master {
-    pub(crate) fn on_request(&mut self, id: &FrameworkId, call: call::Request) {
-        let Some(framework) = self.registry.frameworks.get(id).cloned() else { return };
+impl Queue {
+    /// Returns whether the framework has stated a demand.
+    pub(crate) fn on_request(
+        &mut self,
+        cx: &Context,
+        out: &mut Outbox,
+        id: &FrameworkId,
+        call: call::Request,
+    ) -> bool {
+        let Some(framework) = cx.registry.frameworks.get(id).cloned() else { return false };
         if call.requests.len() > MAX_DEMANDS {
-            self.warn(format!(
+            out.warn(format!(
                 "'request.requests' has more than {MAX_DEMANDS} entries: the others are ignored"
             ));
         }
 
         let mut statements = BTreeMap::new();
         for (index, request) in call.requests.iter().take(MAX_DEMANDS).enumerate() {
-            match self.read_request(id, &framework, index, request) {
+            match self.read_request(cx, id, &framework, index, request) {
                 Ok((key, _)) if statements.contains_key(&key) => {
-                    self.warn(format!(
+                    out.warn(format!(
                         "'request.requests[{index}]' is ignored: {}",
                         RequestError::DuplicateName
                     ));
                 }
                 Ok((_, statement)) if statement.count == 0 => {}
                 Ok((key, statement)) => _ = statements.insert(key, statement),
-                Err(error) => self.warn(format!("'request.requests[{index}]' is ignored: {error}")),
+                Err(error) => out.warn(format!("'request.requests[{index}]' is ignored: {error}")),
             }
         }
 
         if statements.values().any(|statement| statement.spec.is_service) {
-            self.restore_losses(id);
+            self.restore_losses(cx, id);
         }
         let states_demands = statements.values().any(|statement| statement.spec.origin == Origin::Stated);
-        self.queue.replace_demands(id, statements, self.now.cluster_ms, &self.config.queue);
+        self.replace_demands(id, statements, cx.now.cluster_ms, &cx.config.queue);
         if states_demands {
-            self.queue.requesters.insert(id.clone());
-            self.allocator.set_requester(id, true);
+            self.requesters.insert(id.clone());
         }
+        states_demands
     }
 
     fn read_request(
         &self,
+        cx: &Context,
         id: &FrameworkId,
         framework: &FrameworkRecord,
         index: usize,
@@ -113,7 +123,7 @@ impl Master {
         }
 
         let key = DemandKey { framework: id.clone(), name: demand.name().into() };
-        let known = self.queue.entries.get(&key).map(|entry| &*entry.spec);
+        let known = self.entries.get(&key).map(|entry| &*entry.spec);
         let uses_refined = framework.has_capability(Capability::ReservationRefinement);
         let shape = TaskShape::new(role, &resources, demand.port_count(), uses_refined);
         let preferred_ports = demand.preferred_ports.iter().take(MAX_PREFERRED_PORTS);
@@ -135,7 +145,7 @@ impl Master {
         };
 
         // No demand is older than its framework.
-        let waited_ms = demand.waited_ms().min(self.now.wall_ms.saturating_sub(framework.registered_wall_ms));
+        let waited_ms = demand.waited_ms().min(cx.now.wall_ms.saturating_sub(framework.registered_wall_ms));
         Ok((key, Statement { spec, count: demand.count(), waited_ms }))
     }
 }

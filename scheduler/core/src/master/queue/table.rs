@@ -11,7 +11,7 @@ use super::view::DemandKey;
 use super::{Queue, QueueConfig};
 use crate::allocator::{Demand, DriverLaunchKind, TaskShape};
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
-use crate::master::core::Master;
+use crate::master::Context;
 use crate::master::offers::lifecycle::OutstandingOffer;
 use crate::master::proposals::PendingTask;
 use crate::registry::Registry;
@@ -101,12 +101,12 @@ impl Queue {
     /// Records the tasks that an ACCEPT of these offers launches.
     pub(in crate::master) fn on_accept(
         &mut self,
+        cx: &Context,
         offers: &[OutstandingOffer],
         tasks: &[PendingTask],
         has_conversions: bool,
-        now_ms: u64,
-        config: &QueueConfig,
     ) {
+        let now_ms = cx.now.cluster_ms;
         let Some(OutstandingOffer { framework, agent, .. }) = offers.first() else { return };
         let is_directed = offers.iter().any(|offered| offered.directed.is_some());
         let demands = self.demands_of(framework);
@@ -144,7 +144,7 @@ impl Queue {
             entry.count = entry.count.saturating_sub(*count);
             entry.since_ms = time_before(now_ms, 0);
             if !is_directed {
-                entry.stalls_at_ms = now_ms + config.stall_ms;
+                entry.stalls_at_ms = now_ms + cx.config.queue.stall_ms;
             }
             if entry.spec.max_per_agent.is_some() {
                 entry.used_agents.insert(agent.clone());
@@ -176,6 +176,119 @@ impl Queue {
             self.backoffs.strike(&directed.key, Some(&offered.agent), now_ms);
         }
     }
+
+    /// Drops the demands of a framework that has lost its stream. Those for which tasks were evicted wait for its
+    /// return, or else the room would go to others and the tasks of those would be evicted too.
+    pub(crate) fn suspend_demands(&mut self, cx: &Context, framework: &FrameworkId) {
+        self.requesters.remove(framework);
+
+        for (key, origin) in self.demands_of(framework) {
+            let mut claims = self.claims.values().flatten();
+            let is_evicting = claims.any(|claim| claim.key == key && claim.kind == ClaimKind::Evicting);
+            match self.entries.get_mut(&key) {
+                Some(_) if origin == Origin::Anticipated => {}
+                Some(entry) if is_evicting => {
+                    _ = entry.expires_at_ms.get_or_insert(cx.now.cluster_ms + ABSENCE_MS)
+                }
+                _ => _ = self.entries.remove(&key),
+            }
+        }
+        self.mark_changed();
+    }
+
+    /// Drops all that the queue knows of a removed framework.
+    pub(crate) fn forget_demands(&mut self, cx: &Context, framework: &FrameworkId) {
+        for (key, _) in self.demands_of(framework) {
+            self.entries.remove(&key);
+        }
+
+        self.losses.forget(framework);
+        self.suspend_demands(cx, framework);
+    }
+
+    /// Copies the supervisor's demands into the table. Returns immediately if given the same `Arc` as before.
+    pub(crate) fn set_driver_demands(&mut self, cx: &Context, demands: &Arc<[Demand]>) {
+        if Arc::ptr_eq(&self.driver_demands, demands) {
+            return;
+        }
+
+        let waiting: BTreeSet<&str> = demands.iter().map(|demand| demand.driver.as_str()).collect();
+        for (key, _) in self.demands_of(&FrameworkId::from(DRIVERS_FRAMEWORK)) {
+            if !waiting.contains(&*key.name) {
+                self.entries.remove(&key);
+            }
+        }
+
+        let now_ms = cx.now.cluster_ms;
+        for demand in &**demands {
+            let mut spec = Spec::new(Origin::Driver(demand.launch), demand.shape(), demand.resources.clone());
+            spec.excluded_agents.clone_from(&demand.excluded_agents);
+            let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
+            if let Some(entry) = self.entries.get_mut(&key) {
+                entry.restate(Statement { spec, count: 1, waited_ms: 0 });
+                continue;
+            }
+
+            let stall_ms = match demand.launch {
+                DriverLaunchKind::Replacement => DRIVER_STALL_MS.min(cx.config.queue.stall_ms),
+                DriverLaunchKind::First | DriverLaunchKind::Restart => cx.config.queue.stall_ms,
+            };
+            self.entries
+                .insert(key, Entry::new(Arc::new(spec), 1, time_before(now_ms, 0), now_ms + stall_ms));
+        }
+
+        self.driver_demands = demands.clone();
+        self.mark_changed();
+    }
+
+    /// Adds a demand for each lost, movable service of the frameworks whose drivers wait for a replacement. Room for a
+    /// driver and for its tasks is then made within one grace period, not two.
+    pub(super) fn anticipate_demands(&mut self, cx: &Context) {
+        let demands = self.driver_demands.clone();
+        let losses = &self.losses;
+        self.entries.retain(|key, entry| {
+            entry.spec.origin != Origin::Anticipated
+                || losses.list_movable(&key.framework).any(|(task, _)| *task.as_str() == *key.name)
+        });
+
+        for demand in demands.iter().filter(|demand| demand.launch == DriverLaunchKind::Replacement) {
+            // Room for the tasks is of no use unless their driver gets room too.
+            let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
+            let mut claims = self.claims.values().flatten();
+            if !claims.any(|claim| claim.key == key && claim.kind == ClaimKind::Evicting) {
+                continue;
+            }
+
+            let Some(driver) = cx.registry.driver(&demand.driver) else { continue };
+            let framework = FrameworkId::from(driver.framework_id.as_str());
+            self.restore_losses(cx, &framework);
+            self.anticipate_losses(cx, &framework);
+        }
+    }
+
+    fn anticipate_losses(&mut self, cx: &Context, framework: &FrameworkId) {
+        let now_ms = cx.now.cluster_ms;
+        let mut has_one_per_agent = false;
+        for (task, loss) in self.losses.list_movable(framework) {
+            // Separate demands could get their room on the same agent, where only one of them could use it.
+            if loss.is_one_per_agent && std::mem::replace(&mut has_one_per_agent, true) {
+                continue;
+            }
+
+            let key = DemandKey { framework: framework.clone(), name: task.as_str().into() };
+            let entry = self.entries.entry(key).or_insert_with(|| {
+                let shape = TaskShape::new(loss.role.clone(), &loss.scalars, loss.port_count, true);
+                let mut spec = Spec::new(Origin::Anticipated, shape, loss.scalars.clone());
+                spec.is_service = true;
+                if loss.is_one_per_agent {
+                    spec.excluded_agents = list_agents_in_use(&cx.registry, framework);
+                }
+                Entry::new(Arc::new(spec), 1, time_before(now_ms, 0), now_ms)
+            });
+            // The driver may still have to wait for its victims' grace period.
+            entry.expires_at_ms = Some(now_ms + ABSENCE_MS + super::preemption::MAX_GRACE_MS);
+        }
+    }
 }
 
 impl Entry {
@@ -188,125 +301,6 @@ impl Entry {
         self.count = statement.count;
         self.expires_at_ms = None;
         self.used_agents.clear();
-    }
-}
-
-impl Master {
-    /// Drops the demands of a framework that has lost its stream. Those for which tasks were evicted wait for its
-    /// return, or else the room would go to others and the tasks of those would be evicted too.
-    pub(crate) fn suspend_demands(&mut self, framework: &FrameworkId) {
-        let queue = &mut self.queue;
-        queue.requesters.remove(framework);
-        self.allocator.set_requester(framework, false);
-
-        for (key, origin) in queue.demands_of(framework) {
-            let mut claims = queue.claims.values().flatten();
-            let is_evicting = claims.any(|claim| claim.key == key && claim.kind == ClaimKind::Evicting);
-            match queue.entries.get_mut(&key) {
-                Some(_) if origin == Origin::Anticipated => {}
-                Some(entry) if is_evicting => {
-                    _ = entry.expires_at_ms.get_or_insert(self.now.cluster_ms + ABSENCE_MS)
-                }
-                _ => _ = queue.entries.remove(&key),
-            }
-        }
-        queue.mark_changed();
-    }
-
-    /// Drops all that the queue knows of a removed framework.
-    pub(crate) fn forget_demands(&mut self, framework: &FrameworkId) {
-        for (key, _) in self.queue.demands_of(framework) {
-            self.queue.entries.remove(&key);
-        }
-
-        self.queue.losses.forget(framework);
-        self.suspend_demands(framework);
-    }
-
-    /// Copies the supervisor's demands into the table. Returns immediately if given the same `Arc` as before.
-    pub(crate) fn set_driver_demands(&mut self, demands: &Arc<[Demand]>) {
-        let queue = &mut self.queue;
-        if Arc::ptr_eq(&queue.driver_demands, demands) {
-            return;
-        }
-
-        let waiting: BTreeSet<&str> = demands.iter().map(|demand| demand.driver.as_str()).collect();
-        for (key, _) in queue.demands_of(&FrameworkId::from(DRIVERS_FRAMEWORK)) {
-            if !waiting.contains(&*key.name) {
-                queue.entries.remove(&key);
-            }
-        }
-
-        let now_ms = self.now.cluster_ms;
-        for demand in &**demands {
-            let mut spec = Spec::new(Origin::Driver(demand.launch), demand.shape(), demand.resources.clone());
-            spec.excluded_agents.clone_from(&demand.excluded_agents);
-            let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
-            if let Some(entry) = queue.entries.get_mut(&key) {
-                entry.restate(Statement { spec, count: 1, waited_ms: 0 });
-                continue;
-            }
-
-            let stall_ms = match demand.launch {
-                DriverLaunchKind::Replacement => DRIVER_STALL_MS.min(self.config.queue.stall_ms),
-                DriverLaunchKind::First | DriverLaunchKind::Restart => self.config.queue.stall_ms,
-            };
-            queue
-                .entries
-                .insert(key, Entry::new(Arc::new(spec), 1, time_before(now_ms, 0), now_ms + stall_ms));
-        }
-
-        queue.driver_demands = demands.clone();
-        queue.mark_changed();
-    }
-
-    /// Adds a demand for each lost, movable service of the frameworks whose drivers wait for a replacement. Room for a
-    /// driver and for its tasks is then made within one grace period, not two.
-    pub(super) fn anticipate_demands(&mut self) {
-        let demands = self.queue.driver_demands.clone();
-        let losses = &self.queue.losses;
-        self.queue.entries.retain(|key, entry| {
-            entry.spec.origin != Origin::Anticipated
-                || losses.list_movable(&key.framework).any(|(task, _)| *task.as_str() == *key.name)
-        });
-
-        for demand in demands.iter().filter(|demand| demand.launch == DriverLaunchKind::Replacement) {
-            // Room for the tasks is of no use unless their driver gets room too.
-            let key = DemandKey { framework: demand.framework.clone(), name: demand.driver.as_str().into() };
-            let mut claims = self.queue.claims.values().flatten();
-            if !claims.any(|claim| claim.key == key && claim.kind == ClaimKind::Evicting) {
-                continue;
-            }
-
-            let Some(driver) = self.registry.driver(&demand.driver) else { continue };
-            let framework = FrameworkId::from(driver.framework_id.as_str());
-            self.restore_losses(&framework);
-            self.anticipate_losses(&framework);
-        }
-    }
-
-    fn anticipate_losses(&mut self, framework: &FrameworkId) {
-        let now_ms = self.now.cluster_ms;
-        let mut has_one_per_agent = false;
-        for (task, loss) in self.queue.losses.list_movable(framework) {
-            // Separate demands could get their room on the same agent, where only one of them could use it.
-            if loss.is_one_per_agent && std::mem::replace(&mut has_one_per_agent, true) {
-                continue;
-            }
-
-            let key = DemandKey { framework: framework.clone(), name: task.as_str().into() };
-            let entry = self.queue.entries.entry(key).or_insert_with(|| {
-                let shape = TaskShape::new(loss.role.clone(), &loss.scalars, loss.port_count, true);
-                let mut spec = Spec::new(Origin::Anticipated, shape, loss.scalars.clone());
-                spec.is_service = true;
-                if loss.is_one_per_agent {
-                    spec.excluded_agents = list_agents_in_use(&self.registry, framework);
-                }
-                Entry::new(Arc::new(spec), 1, time_before(now_ms, 0), now_ms)
-            });
-            // The driver may still have to wait for its victims' grace period.
-            entry.expires_at_ms = Some(now_ms + ABSENCE_MS + super::preemption::MAX_GRACE_MS);
-        }
     }
 }
 

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use prost::Message;
 use tepui_proto::v1::TaskInfo;
 
+use crate::allocator::Allocator;
 use crate::ids::{AgentId, FrameworkId};
-use crate::master::core::Master;
-use crate::master::input::ProposalId;
 use crate::master::proposals::PendingLaunch;
+use crate::master::{Context, ProposalId};
 use crate::registry::Outcome;
 
 /// Approximate memory of a decoded task beyond its encoded size.
@@ -65,13 +65,7 @@ impl LaunchBacklog {
         }
     }
 
-    pub(crate) fn on_applied(
-        &mut self,
-        proposal: ProposalId,
-        outcome: &Outcome,
-        now_ms: u64,
-        window_bytes: usize,
-    ) {
+    pub(crate) fn on_applied(&mut self, cx: &Context, proposal: ProposalId, outcome: &Outcome) {
         let (Outcome::Launched(results) | Outcome::Operated { launches: results, .. }) = outcome else {
             return self.on_failed(proposal);
         };
@@ -80,11 +74,12 @@ impl LaunchBacklog {
 
         // One agent's launches count for at most a quarter of the window. The excess is released at once.
         let on_agent = self.sent.get(&agent).into_iter().flatten().map(|(_, launch)| launch.bytes).sum();
-        let bytes = launch.bytes.min((window_bytes / 4).saturating_sub(on_agent));
+        let bytes = launch.bytes.min((cx.config.launch_window_bytes / 4).saturating_sub(on_agent));
         self.release(&launch.framework, launch.bytes - bytes);
 
         if bytes > 0 {
-            self.deadlines.push_back((now_ms + CONFIRMATION_TIMEOUT_MS, agent.clone(), launch_seq));
+            let at_ms = cx.now.cluster_ms + CONFIRMATION_TIMEOUT_MS;
+            self.deadlines.push_back((at_ms, agent.clone(), launch_seq));
             self.sent
                 .entry(agent)
                 .or_default()
@@ -127,42 +122,41 @@ impl LaunchBacklog {
         );
         assert!(self.paused.iter().all(|id| self.by_framework.contains_key(id)), "paused without a launch");
     }
-}
 
-impl Master {
-    /// Returns the free part of the launch window, in the unit of [`launch_bytes`].
-    pub fn launch_capacity(&self) -> usize {
-        self.config.launch_window_bytes.saturating_sub(self.backlog.bytes)
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// When the window is full, pauses offers to the frameworks with at least an average part of it. They resume when
-    /// half of it is free, or when all their own launches are confirmed.
-    pub(crate) fn apply_backpressure(&mut self) {
-        let backlog = &mut self.backlog;
-        let now_ms = self.now.cluster_ms;
-        while let Some((_, agent, launch_seq)) =
-            backlog.deadlines.pop_front_if(|(at_ms, ..)| *at_ms <= now_ms)
-        {
-            backlog.confirm(&agent, launch_seq);
+    /// half of it is free, or when all their own launches are confirmed. Returns whether any has resumed.
+    pub(crate) fn apply_backpressure(
+        &mut self,
+        allocator: &mut Allocator,
+        now_ms: u64,
+        window_bytes: usize,
+    ) -> bool {
+        while let Some((_, agent, launch_seq)) = self.deadlines.pop_front_if(|(at_ms, ..)| *at_ms <= now_ms) {
+            self.confirm(&agent, launch_seq);
         }
-        if !std::mem::take(&mut backlog.changed) {
-            return;
+        if !std::mem::take(&mut self.changed) {
+            return false;
         }
 
-        let window_bytes = self.config.launch_window_bytes;
+        let mut has_resumed = false;
         let may_resume =
-            |id: &FrameworkId| backlog.bytes <= window_bytes / 2 || !backlog.by_framework.contains_key(id);
-        for id in backlog.paused.extract_if(.., may_resume) {
-            self.allocator.set_paused(&id, false);
-            self.queue.mark_changed();
+            |id: &FrameworkId| self.bytes <= window_bytes / 2 || !self.by_framework.contains_key(id);
+        for id in self.paused.extract_if(.., may_resume) {
+            allocator.set_paused(&id, false);
+            has_resumed = true;
         }
 
-        if backlog.bytes >= window_bytes {
-            for (id, bytes) in &backlog.by_framework {
-                if bytes * backlog.by_framework.len() >= backlog.bytes && backlog.paused.insert(id.clone()) {
-                    self.allocator.set_paused(id, true);
+        if self.bytes >= window_bytes {
+            for (id, bytes) in &self.by_framework {
+                if bytes * self.by_framework.len() >= self.bytes && self.paused.insert(id.clone()) {
+                    allocator.set_paused(id, true);
                 }
             }
         }
+        has_resumed
     }
 }

@@ -9,16 +9,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::{self, TaskState};
 
-use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
-use crate::master::core::Master;
-use crate::master::proposals::Pending;
-use crate::master::supervisor_adapter::acknowledge_event;
-use crate::master::timers::Timer;
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK, TaskKey};
+use crate::master::{Context, Outbox};
 use crate::registry::{
-    Observation, Observe, Observed, ObservedAccept, ObservedAcknowledgement, ObservedExecutorExit,
-    ObservedStatus, Operation, TYPED_OUTCOME_LEVEL,
+    Observation, Observe, Observed, ObservedAccept, ObservedStatus, Operation, Registry, TYPED_OUTCOME_LEVEL,
 };
 
 /// A batch is proposed early when it has this many events.
@@ -72,6 +69,12 @@ pub(crate) struct ReportBatch {
     bytes: usize,
     /// Acknowledgements to forward once the batch is applied.
     acknowledgements: Vec<Acknowledgement>,
+}
+
+impl ReportBatch {
+    pub(crate) fn to_operation(&self) -> Operation {
+        Operation::Observe(Observe { events: self.events.iter().map(Report::to_observed).collect() })
+    }
 }
 
 /// The last report for a task, not applied yet.
@@ -136,202 +139,131 @@ impl ReportBatcher {
         self.pending.retain(|_, report| report.agent != *agent);
         self.accepted.remove(agent);
     }
-}
 
-impl Master {
-    /// Adds a forwarded status to the open batch.
-    pub(crate) fn report_status(
+    pub(crate) fn add_status(
         &mut self,
         agent: &AgentId,
         key: &TaskKey,
-        mut status: v1::TaskStatus,
+        status: v1::TaskStatus,
         latest: TaskState,
     ) {
-        trim_status(&mut status);
-        self.trim_outcome(key.framework.as_str(), &mut status);
         let bytes = status.encoded_len() + key.framework.as_str().len();
         let report = Arc::new(PendingReport { latest, status, agent: agent.clone(), key: key.clone() });
-        self.reports.insert(report.clone());
-
-        if latest.is_terminal() {
-            self.usage.mark_dirty(agent);
-            self.large_tasks.remove(key);
-            self.track_task_end(key);
-        }
+        self.insert(report.clone());
         self.push_report(Report::Status(report), bytes);
     }
 
-    /// Removes the outcome from a status that is to be committed, unless the registry keeps it. It does so for drivers,
-    /// whose restart the next leader may have to decide, and for an unsuccessful exit, of which a scheduler may learn
-    /// only by reconciliation. It keeps none while an older master would drop the field.
-    pub(crate) fn trim_outcome(&self, framework: &str, status: &mut v1::TaskStatus) {
-        // The task's kill marker already holds the eviction.
-        status.tepui_preemption = None;
-        status.tepui_agents = None;
-
-        let outcome = status.tepui_outcome.as_deref();
-        let has_exit = outcome.is_some_and(|outcome| outcome.exit_code.or(outcome.signal).is_some());
-        let has_failed = has_exit && status.state() != TaskState::TaskFinished;
-        let is_needed = framework == DRIVERS_FRAMEWORK || has_failed;
-        if !is_needed || self.registry.feature_level < TYPED_OUTCOME_LEVEL {
-            status.tepui_outcome = None;
-        }
+    /// Returns whether the sequence number is the agent's highest so far.
+    pub(crate) fn add_accepted(&mut self, agent: &AgentId, launch_seq: u64) -> bool {
+        let reported = self.accepted.entry(agent.clone()).or_default();
+        let is_new = launch_seq > *reported;
+        *reported = launch_seq.max(*reported);
+        is_new
     }
 
-    /// Adds an acknowledgement to the open batch and forwards it: immediately if the terminal status is already
-    /// applied, and otherwise after that batch.
-    pub(crate) fn report_acknowledgement(&mut self, acknowledgement: Acknowledgement) {
-        let Acknowledgement { task, uuid, .. } = acknowledgement.clone();
-        if self.reports.pending(&task).is_some() && !mutant!("end-acknowledged-before-its-commit") {
-            self.reports.open.acknowledgements.push(acknowledgement);
-        } else {
-            self.forward_ack(acknowledgement);
+    pub(crate) fn add_observation(&mut self, observation: Observation) {
+        if let Observation::Acknowledged(acknowledgement) = &observation {
+            self.acknowledged.insert(acknowledgement.uuid.clone());
         }
 
-        self.reports.acknowledged.insert(uuid.clone());
-        self.report(Observation::Acknowledged(ObservedAcknowledgement {
-            framework_id: task.framework.as_str().to_owned(),
-            task_id: task.task.as_str().to_owned(),
-            uuid,
-        }));
-    }
-
-    /// Forwards an acknowledgement once everything reported so far is applied.
-    pub(crate) fn forward_ack_after_commit(&mut self, acknowledgement: Acknowledgement) {
-        self.reports.open.acknowledgements.push(acknowledgement);
-        self.arm_reports();
-    }
-
-    pub(crate) fn forward_ack(&mut self, acknowledgement: Acknowledgement) {
-        let event = acknowledge_event(&acknowledgement.task, acknowledgement.uuid);
-        self.send_to_agent(&acknowledgement.agent, event);
-    }
-
-    /// Records that the agent has checkpointed its launches up to `launch_seq`.
-    pub(crate) fn report_accepted_launches(&mut self, agent: &AgentId, launch_seq: u64) {
-        self.backlog.confirm(agent, launch_seq);
-
-        let known = self.registry.agents.get(agent).map_or(0, |record| record.accepted_launch_seq);
-        if launch_seq <= known {
-            return;
-        }
-
-        // The agent has checkpointed these tasks, so the leader can drop its copies.
-        let tasks = &self.registry.tasks;
-        self.large_tasks.retain(|key, _| {
-            tasks.get(key).is_none_or(|task| task.agent_id() != *agent || task.launch_seq > launch_seq)
-        });
-
-        let reported = self.reports.accepted.entry(agent.clone()).or_default();
-        if launch_seq > *reported {
-            *reported = launch_seq;
-            self.arm_reports();
-        }
-    }
-
-    /// Adds an executor exit to the open batch.
-    pub(crate) fn report_executor_exit(
-        &mut self,
-        agent: &AgentId,
-        framework: &FrameworkId,
-        executor: Option<&v1::ExecutorId>,
-        accepted_launch_seq: u64,
-    ) {
-        self.report(Observation::ExecutorExited(ObservedExecutorExit {
-            agent_id: agent.as_str().to_owned(),
-            framework_id: framework.as_str().to_owned(),
-            executor_id: executor.map(|id| id.value().to_owned()).unwrap_or_default(),
-            accepted_launch_seq,
-        }));
-    }
-
-    pub(crate) fn report(&mut self, observation: Observation) {
         let bytes = observation.encoded_len();
         self.push_report(Report::Other(Box::new(observation)), bytes);
     }
 
+    pub(crate) fn hold_until_applied(&mut self, acknowledgement: Acknowledgement) {
+        self.open.acknowledgements.push(acknowledgement);
+    }
+
     fn push_report(&mut self, report: Report, bytes: usize) {
-        self.reports.open.bytes += bytes + EVENT_OVERHEAD;
-        self.reports.open.events.push(report);
-        if self.reports.open.events.len() >= MAX_EVENTS || self.reports.open.bytes >= MAX_BATCH_BYTES {
-            self.propose_reports();
-        } else {
-            self.arm_reports();
-        }
+        self.open.bytes += bytes + EVENT_OVERHEAD;
+        self.open.events.push(report);
     }
 
-    fn arm_reports(&mut self) {
-        if !self.reports_armed {
-            self.reports_armed = true;
-            self.timers.arm(self.now.cluster_ms + self.config.observe_interval_ms, Timer::Reports);
-        }
+    pub(crate) fn is_full(&self) -> bool {
+        self.open.events.len() >= MAX_EVENTS || self.open.bytes >= MAX_BATCH_BYTES
     }
 
-    pub(crate) fn on_reports_timer(&mut self) {
-        self.reports_armed = false;
-        self.propose_reports();
-    }
-
-    /// Proposes any failed batches again, then the open batch unless it is empty.
-    pub(crate) fn propose_reports(&mut self) {
-        for batch in std::mem::take(&mut self.reports.failed) {
-            self.propose_batch(batch);
+    /// Returns the oldest failed batch, or else the open one unless it is empty.
+    pub(crate) fn take_next_batch(&mut self) -> Option<ReportBatch> {
+        if !self.failed.is_empty() {
+            return Some(self.failed.remove(0));
         }
 
-        let accepted = std::mem::take(&mut self.reports.accepted);
+        let accepted = std::mem::take(&mut self.accepted);
         let accepted = accepted.into_iter().map(|(agent, launch_seq)| {
             let agent_id = agent.as_str().to_owned();
             Report::Other(Box::new(Observation::Accepted(ObservedAccept { agent_id, launch_seq })))
         });
-        self.reports.open.events.extend(accepted);
+        self.open.events.extend(accepted);
 
-        let number = self.reports.open.number + 1;
-        if self.reports.open.events.is_empty() && self.reports.open.acknowledgements.is_empty() {
-            return;
+        let number = self.open.number + 1;
+        if self.open.events.is_empty() && self.open.acknowledgements.is_empty() {
+            return None;
         }
-        let batch =
-            std::mem::replace(&mut self.reports.open, ReportBatch { number, ..ReportBatch::default() });
-        self.propose_batch(batch);
+        Some(std::mem::replace(&mut self.open, ReportBatch { number, ..ReportBatch::default() }))
     }
 
-    fn propose_batch(&mut self, batch: ReportBatch) {
-        let observe = Observe { events: batch.events.iter().map(Report::to_observed).collect() };
-        self.propose(Operation::Observe(observe), Pending::Reports(batch));
-    }
-
-    pub(crate) fn on_reports_applied(&mut self, batch: ReportBatch) {
+    /// Drops the overlay of an applied batch, and returns the acknowledgements that waited for it. Calls `on_changed`
+    /// for the agents whose usage may differ now.
+    pub(crate) fn retire(
+        &mut self,
+        batch: ReportBatch,
+        mut on_changed: impl FnMut(&AgentId),
+    ) -> Vec<Acknowledgement> {
         for event in batch.events {
             match event {
                 Report::Status(report) => {
-                    if self.reports.pending.get(&report.key).is_some_and(|last| Arc::ptr_eq(last, &report)) {
-                        self.reports.remove(&report.key);
+                    if self.pending.get(&report.key).is_some_and(|last| Arc::ptr_eq(last, &report)) {
+                        self.remove(&report.key);
                     }
-                    self.usage.mark_dirty(&report.agent);
+                    on_changed(&report.agent);
                 }
                 Report::Other(observation) => match &*observation {
                     Observation::Acknowledged(acknowledgement) => {
-                        self.reports.acknowledged.remove(&acknowledgement.uuid);
+                        self.acknowledged.remove(&acknowledgement.uuid);
                     }
                     Observation::ExecutorExited(exited) => {
-                        self.usage.mark_dirty(&AgentId::from(exited.agent_id.as_str()));
+                        on_changed(&AgentId::from(exited.agent_id.as_str()));
                     }
                     _ => {}
                 },
             }
         }
-
-        for acknowledgement in batch.acknowledgements {
-            self.forward_ack(acknowledgement);
-        }
+        batch.acknowledgements
     }
 
     /// Queues a batch that failed or has an unknown outcome for a retry. Applying a batch is idempotent. Batches are
     /// not merged, because the result could exceed the log's entry limit.
-    pub(crate) fn on_reports_failed(&mut self, batch: ReportBatch) {
-        self.reports.failed.push(batch);
-        self.reports.failed.sort_by_key(|batch| batch.number);
-        self.arm_reports();
+    pub(crate) fn requeue(&mut self, batch: ReportBatch) {
+        self.failed.push(batch);
+        self.failed.sort_by_key(|batch| batch.number);
     }
+}
+
+/// Removes the outcome from a status that is to be committed, unless the registry keeps it. It does so for drivers,
+/// whose restart the next leader may have to decide, and for an unsuccessful exit, of which a scheduler may learn
+/// only by reconciliation. It keeps none while an older master would drop the field.
+pub(crate) fn trim_outcome(registry: &Registry, framework: &str, status: &mut v1::TaskStatus) {
+    // The task's kill marker already holds the eviction.
+    status.tepui_preemption = None;
+    status.tepui_agents = None;
+
+    let outcome = status.tepui_outcome.as_deref();
+    let has_exit = outcome.is_some_and(|outcome| outcome.exit_code.or(outcome.signal).is_some());
+    let has_failed = has_exit && status.state() != TaskState::TaskFinished;
+    let is_needed = framework == DRIVERS_FRAMEWORK || has_failed;
+    if !is_needed || registry.feature_level < TYPED_OUTCOME_LEVEL {
+        status.tepui_outcome = None;
+    }
+}
+
+pub(crate) fn forward_ack(cx: &Context, out: &mut Outbox, acknowledgement: Acknowledgement) {
+    let event = event::Acknowledge {
+        framework_id: Some(acknowledgement.task.framework.to_proto()),
+        task_id: Some(acknowledgement.task.task.to_proto()),
+        uuid: Some(acknowledgement.uuid),
+    };
+    out.send_to_agent(cx, &acknowledgement.agent, event);
 }
 
 /// Removes the fields that the registry does not need: always the payload, and from an oversized status everything

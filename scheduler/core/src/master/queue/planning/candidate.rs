@@ -92,7 +92,7 @@ impl Candidate<'_> {
         if !survey.has_quotas() {
             return Quantities::default();
         }
-        survey.master.allocator.measure_unreserved(&self.spec.shape.select(room, tasks))
+        survey.cx.allocator.measure_unreserved(&self.spec.shape.select(room, tasks))
     }
 
     /// Returns whether the demand would fit if the agents were idle.
@@ -145,7 +145,7 @@ impl Candidate<'_> {
 }
 
 fn is_maintenance_near(survey: &Survey<'_>, site: &Site<'_>) -> bool {
-    let registry = &survey.master.registry;
+    let registry = &survey.cx.registry;
     if registry.machines.is_empty() {
         return false;
     }
@@ -156,6 +156,6 @@ fn is_maintenance_near(survey: &Survey<'_>, site: &Site<'_>) -> bool {
     let start_ms = unavailability.start.map_or(0, |start| to_ms(start.nanoseconds()));
     let duration_ms = unavailability.duration.map_or(u64::MAX, |duration| to_ms(duration.nanoseconds()));
 
-    let wall_ms = survey.master.now.wall_ms;
+    let wall_ms = survey.cx.now.wall_ms;
     start_ms <= wall_ms + MAINTENANCE_NOTICE_MS && wall_ms < start_ms.saturating_add(duration_ms)
 }

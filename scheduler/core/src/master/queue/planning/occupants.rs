@@ -9,7 +9,7 @@ use tepui_proto::sharing::{TaskTraits, Workload};
 use tepui_proto::v1::TaskState;
 
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, TaskKey};
-use crate::master::core::Master;
+use crate::master::context::Context;
 use crate::master::input::Now;
 use crate::master::queue::demand::{Origin, Spec, time_after, time_before};
 use crate::registry::{Registry, TaskRow, role_of, unallocated};
@@ -134,31 +134,31 @@ impl TaskCache {
     /// Returns the tasks that hold resources on an agent.
     pub(super) fn tasks_on(
         &mut self,
-        master: &Master,
+        cx: &Context,
         agent: &AgentId,
         cost: &mut usize,
     ) -> Vec<Arc<TaskFacts>> {
-        let Some(rows) = master.registry.tasks_by_agent.get(agent) else { return Vec::new() };
+        let Some(rows) = cx.registry.tasks_by_agent.get(agent) else { return Vec::new() };
         let cached = self.0.entry(agent.clone()).or_default();
         if !cached.rows.ptr_eq(rows) {
-            cached.refresh(rows, master.now, cost);
+            cached.refresh(rows, cx.now, cost);
         }
 
-        let ended: BTreeSet<&TaskKey> = master.reports.terminated_on(agent).collect();
+        let ended: BTreeSet<&TaskKey> = cx.reports.terminated_on(agent).collect();
         cached.facts.values().filter(|facts| !ended.contains(&facts.row.key)).cloned().collect()
     }
 
     /// Lists what occupies an agent. Ordinary offers do not, because they can be rescinded.
     pub(super) fn list_occupants(
         &mut self,
-        master: &Master,
+        cx: &Context,
         agent: &AgentId,
         leaving: &BTreeSet<TaskKey>,
         cost: &mut usize,
     ) -> Vec<Occupant> {
-        let now_ms = master.now.cluster_ms;
+        let now_ms = cx.now.cluster_ms;
         let mut occupants = Vec::new();
-        for task in self.tasks_on(master, agent, cost) {
+        for task in self.tasks_on(cx, agent, cost) {
             let ending = if leaving.contains(&task.row.key) && !mutant!("evicts-twice") {
                 Ending::Leaving
             } else if task.is_driver() {
@@ -174,8 +174,8 @@ impl TaskCache {
             });
         }
 
-        add_executors(master, agent, &mut occupants);
-        add_launches_and_offers(master, agent, &mut occupants);
+        add_executors(cx, agent, &mut occupants);
+        add_launches_and_offers(cx, agent, &mut occupants);
         occupants
     }
 }
@@ -200,8 +200,8 @@ impl AgentTasks {
 }
 
 /// Adds the custom executors. One is expected to exit some time after its last task.
-fn add_executors(master: &Master, agent: &AgentId, occupants: &mut Vec<Occupant>) {
-    for (key, executor) in master.registry.executors_on(agent) {
+fn add_executors(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
+    for (key, executor) in cx.registry.executors_on(agent) {
         let Some(info) = &executor.info else { continue };
         let tasks =
             occupants.iter().filter(|occupant| occupant.task.as_ref().is_some_and(|task| task.row.uses(key)));
@@ -214,9 +214,9 @@ fn add_executors(master: &Master, agent: &AgentId, occupants: &mut Vec<Occupant>
 }
 
 /// Adds the tasks that are about to start: uncommitted launches and directed offers.
-fn add_launches_and_offers(master: &Master, agent: &AgentId, occupants: &mut Vec<Occupant>) {
-    let now_ms = master.now.cluster_ms;
-    for launch in master.proposals.launches_on(agent).filter(|launch| launch.tag.is_none()) {
+fn add_launches_and_offers(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
+    let now_ms = cx.now.cluster_ms;
+    for launch in cx.proposals.launches_on(agent).filter(|launch| launch.tag.is_none()) {
         for task in &launch.tasks {
             let traits = TaskTraits::from_labels(task.info.labels.as_ref());
             let ending = Ending::of_task(&traits, time_before(now_ms, 0), now_ms);
@@ -225,7 +225,7 @@ fn add_launches_and_offers(master: &Master, agent: &AgentId, occupants: &mut Vec
         }
     }
 
-    for offered in master.offers.on_agent(agent) {
+    for offered in cx.offers.on_agent(agent) {
         if let Some(directed) = &offered.directed {
             let ending = Ending::of_demand(&directed.spec, now_ms);
             occupants.push(Occupant {

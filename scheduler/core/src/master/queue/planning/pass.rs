@@ -20,7 +20,7 @@ use super::victims::find_victims;
 use super::waiting::{NEAR_MS, WaitError, find_waiting_room};
 use crate::allocator::{DriverLaunchKind, Quantities, QuotaObstacle};
 use crate::ids::{FrameworkId, TaskKey};
-use crate::master::core::Master;
+use crate::master::context::Context;
 use crate::master::queue::Queue;
 use crate::master::queue::demand::{Claim, ClaimKind, Origin, time_after};
 use crate::master::queue::losses::{Loss, Losses};
@@ -44,10 +44,10 @@ const MAX_PORTIONS: usize = 4;
 const AGENT_RETURN_MS: u64 = 3_000;
 
 #[derive(Default)]
-pub(in crate::master::queue) struct PassResult {
-    pub(in crate::master::queue) victims: Vec<(TaskKey, Preemption)>,
+pub(crate) struct PassResult {
+    pub(crate) victims: Vec<(TaskKey, Preemption)>,
     /// The demands that got a claim, in that order.
-    pub(in crate::master::queue) order: Vec<DemandKey>,
+    pub(crate) order: Vec<DemandKey>,
     /// The next time at which a pass could decide differently although nothing has changed.
     pub(in crate::master::queue) deadline_ms: Option<u64>,
     /// Some searches were left to other passes.
@@ -75,13 +75,17 @@ struct Pass<'a> {
 }
 
 /// Plans all stalled demands, and replaces the queue's claims.
-pub(in crate::master::queue) fn run_pass(master: &Master, queue: &mut Queue) -> PassResult {
-    let now_ms = master.now.cluster_ms;
+pub(in crate::master::queue) fn run_pass(
+    cx: &Context,
+    queue: &mut Queue,
+    are_agents_missing: bool,
+) -> PassResult {
+    let now_ms = cx.now.cluster_ms;
     let mut result = PassResult { cost: ENTRY_COST * queue.entries.len(), ..PassResult::default() };
     queue.sweeps.begin_pass();
     queue.head.advance(now_ms, |key| queue.entries.contains_key(key));
 
-    let mut candidates = candidates::list(master, queue, &mut result);
+    let mut candidates = candidates::list(cx, queue, &mut result);
     let previous = std::mem::take(&mut queue.claims);
     for key in candidates::list_deserters(&previous, &queue.entries, &candidates) {
         queue.backoffs.strike(&key, None, now_ms);
@@ -95,8 +99,8 @@ pub(in crate::master::queue) fn run_pass(master: &Master, queue: &mut Queue) -> 
         return result;
     }
 
-    queue.tasks.retain_registered(&master.registry);
-    let mut survey = Survey::new(master, &mut queue.tasks, queue.departures.tasks().cloned().collect());
+    queue.tasks.retain_registered(&cx.registry);
+    let mut survey = Survey::new(cx, &mut queue.tasks, queue.departures.tasks().cloned().collect());
     candidates::set_aside_for_restarts(&mut survey, &queue.driver_demands, &mut candidates);
     candidates::attach_claims(&survey, previous, &mut candidates);
     result.cost += CANDIDATE_COST * candidates.len();
@@ -112,6 +116,7 @@ pub(in crate::master::queue) fn run_pass(master: &Master, queue: &mut Queue) -> 
         sweeps: &mut queue.sweeps,
         result,
     };
+    pass.may_evict = pass.check_may_evict(are_agents_missing);
     pass.run(&mut candidates);
 
     let Pass { survey, head_claim, mut result, .. } = pass;
@@ -128,7 +133,6 @@ pub(in crate::master::queue) fn run_pass(master: &Master, queue: &mut Queue) -> 
 
 impl<'a> Pass<'a> {
     fn run(&mut self, candidates: &mut [Candidate<'a>]) {
-        self.may_evict = self.check_may_evict();
         let places = order::list_places(candidates);
         let by_share = order::by_share(candidates, &places);
 
@@ -166,14 +170,14 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn check_may_evict(&mut self) -> bool {
-        let master = self.survey.master;
-        let agents_due_ms = master.lead_since_ms() + AGENT_RETURN_MS;
-        if master.timers.agents_awaited_count() > 0 && self.survey.now_ms < agents_due_ms {
+    fn check_may_evict(&mut self, are_agents_missing: bool) -> bool {
+        let cx = self.survey.cx;
+        let agents_due_ms = cx.lead_since_ms() + AGENT_RETURN_MS;
+        if are_agents_missing && self.survey.now_ms < agents_due_ms {
             self.result.add_deadline(agents_due_ms);
             return false;
         }
-        master.registry.feature_level >= SHARING_LEVEL && !self.recovery.is_paused()
+        cx.registry.feature_level >= SHARING_LEVEL && !self.recovery.is_paused()
     }
 
     /// Runs a search if the demand has tasks to place and it is its turn. A demand that held a claim always has its
@@ -332,7 +336,7 @@ impl<'a> Pass<'a> {
     }
 
     fn may_be_head(&mut self, demand: &Candidate<'a>, since_ms: i64) -> bool {
-        let from_ms = time_after(since_ms, self.survey.master.config.queue.claim_after_ms);
+        let from_ms = time_after(since_ms, self.survey.cx.config.queue.claim_after_ms);
         if from_ms > self.survey.now_ms {
             self.result.add_deadline(from_ms);
             return false;
@@ -360,7 +364,7 @@ impl<'a> Pass<'a> {
         if let (Some(WaitReason::ClaimsPaused { until_wall_ms }), Some(from_ms)) =
             (&mut demand.reason, open_ended_from_ms)
         {
-            *until_wall_ms = self.survey.master.wall_ms_at(from_ms);
+            *until_wall_ms = self.survey.cx.wall_ms_at(from_ms);
             self.result.add_deadline(from_ms);
         }
     }
@@ -465,7 +469,7 @@ impl<'a> Pass<'a> {
     }
 
     fn frees_own_room(&self, demand: &Candidate<'a>, placements: &[(Placement, Quantities)]) -> bool {
-        let registry = &self.survey.master.registry;
+        let registry = &self.survey.cx.registry;
         let own = self.survey.leaving.iter().filter(|task| task.framework == demand.key.framework);
         let mut sites = own.filter_map(|task| self.survey.find_site(&registry.tasks.get(task)?.agent));
         sites.any(|site| placements.iter().any(|(placement, _)| placement.site == site))
@@ -500,7 +504,7 @@ impl<'a> Pass<'a> {
                 role: demand.spec.role().clone(),
                 priority: demand.spec.priority,
                 is_open_ended: start_by_ms.is_none(),
-                withheld: self.survey.master.allocator.cluster_share(&withheld),
+                withheld: self.survey.cx.allocator.cluster_share(&withheld),
             });
         }
     }

@@ -11,7 +11,7 @@ use tepui_proto::tepui::sharing::preemption::Cause;
 use super::occupants::{Ending, Occupant, TaskCache, TaskFacts};
 use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaObstacle, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
-use crate::master::core::Master;
+use crate::master::context::Context;
 use crate::master::queue::Claims;
 use crate::master::queue::demand::{Claim, ClaimKind};
 
@@ -50,7 +50,7 @@ impl Site<'_> {
 }
 
 pub(super) struct Survey<'a> {
-    pub(super) master: &'a Master,
+    pub(super) cx: &'a Context,
     pub(super) now_ms: u64,
     /// Sorted by agent ID.
     pub(super) sites: Vec<Site<'a>>,
@@ -73,11 +73,11 @@ pub(super) struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    pub(super) fn new(master: &'a Master, tasks: &'a mut TaskCache, leaving: BTreeSet<TaskKey>) -> Self {
-        let allocator = &master.allocator;
+    pub(super) fn new(cx: &'a Context, tasks: &'a mut TaskCache, leaving: BTreeSet<TaskKey>) -> Self {
+        let allocator = &cx.allocator;
         let mut survey = Self {
-            master,
-            now_ms: master.now.cluster_ms,
+            cx,
+            now_ms: cx.now.cluster_ms,
             sites: Vec::new(),
             largest_available: Quantities::default(),
             largest_total: Quantities::default(),
@@ -102,18 +102,17 @@ impl<'a> Survey<'a> {
     }
 
     fn add_site(&mut self, agent: OfferableAgent<'a>) {
-        let master = self.master;
+        let cx = self.cx;
         let mut available = agent.free().clone();
-        for offered in master.offers.on_agent(agent.id()).filter(|offered| offered.directed.is_none()) {
+        for offered in cx.offers.on_agent(agent.id()).filter(|offered| offered.directed.is_none()) {
             self.cost += OFFER_COST;
             available += &offered.resources.exclusive();
             if self.has_quotas() {
-                self.quotas_now
-                    .release(&offered.role, &master.allocator.measure_unreserved(&offered.resources));
+                self.quotas_now.release(&offered.role, &cx.allocator.measure_unreserved(&offered.resources));
             }
         }
 
-        let available_amounts = master.allocator.measure(&available);
+        let available_amounts = cx.allocator.measure(&available);
         self.cost += SITE_COST;
         self.largest_available = self.largest_available.at_least(&available_amounts);
         self.largest_total = self.largest_total.at_least(agent.total_amounts());
@@ -128,15 +127,14 @@ impl<'a> Survey<'a> {
     }
 
     fn release_leaving_tasks(&mut self) {
-        let master = self.master;
-        let rows = self.leaving.iter().filter_map(|key| master.registry.tasks.get(key));
+        let cx = self.cx;
+        let rows = self.leaving.iter().filter_map(|key| cx.registry.tasks.get(key));
         let agents: BTreeSet<&AgentId> = rows.map(|row| &row.agent).collect();
 
         for agent in agents {
             for task in self.tasks_on(agent) {
                 if self.leaving.contains(&task.row.key) {
-                    self.quotas_later
-                        .release(&task.role, &master.allocator.measure_unreserved(&task.resources));
+                    self.quotas_later.release(&task.role, &cx.allocator.measure_unreserved(&task.resources));
                 }
             }
         }
@@ -155,7 +153,7 @@ impl<'a> Survey<'a> {
             return false;
         }
 
-        let allocator = &self.master.allocator;
+        let allocator = &self.cx.allocator;
         let room = shape.select(&site.free, 1);
         let amounts = allocator.measure_unreserved(&room);
         // No guarantee binds a restart, but the limit of its own role does. Unlike the survey, the allocator counts
@@ -176,7 +174,7 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn has_quotas(&self) -> bool {
-        !self.master.registry.quotas.is_empty()
+        !self.cx.registry.quotas.is_empty()
     }
 
     pub(super) fn find_site(&self, agent: &AgentId) -> Option<usize> {
@@ -184,13 +182,13 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn tasks_on(&mut self, agent: &AgentId) -> Vec<Arc<TaskFacts>> {
-        self.tasks.tasks_on(self.master, agent, &mut self.cost)
+        self.tasks.tasks_on(self.cx, agent, &mut self.cost)
     }
 
     pub(super) fn occupants(&mut self, site: usize) -> Rc<[Occupant]> {
         let site = &mut self.sites[site];
         let occupants = site.occupants.get_or_insert_with(|| {
-            self.tasks.list_occupants(self.master, site.agent.id(), &self.leaving, &mut self.cost).into()
+            self.tasks.list_occupants(self.cx, site.agent.id(), &self.leaving, &mut self.cost).into()
         });
 
         self.cost += MATCH_COST * (occupants.len() + 1);
@@ -209,7 +207,7 @@ impl<'a> Survey<'a> {
     /// Records that a task is evicted.
     pub(super) fn evict(&mut self, task: &TaskFacts) {
         self.leaving.insert(task.row.key.clone());
-        self.quotas_later.release(&task.role, &self.master.allocator.measure_unreserved(&task.resources));
+        self.quotas_later.release(&task.role, &self.cx.allocator.measure_unreserved(&task.resources));
         if let Some(site) = self.find_site(&task.row.agent) {
             self.sites[site].occupants = None;
         }
@@ -217,7 +215,7 @@ impl<'a> Survey<'a> {
 
     /// Adds a claim that will take `amounts` of unreserved resources, and returns what it withholds now.
     pub(super) fn add_claim(&mut self, site: usize, claim: Claim, amounts: &Quantities) -> Quantities {
-        let allocator = &self.master.allocator;
+        let allocator = &self.cx.allocator;
         let claims = &self.sites[site].claims;
         let position = match claim.kind {
             ClaimKind::Backfill { end_ms, .. } => claims.iter().position(|other| other.lends_until(end_ms)),

@@ -117,7 +117,7 @@ fn list_groups(
     window: &[usize],
     cause: Cause,
 ) -> Vec<Group> {
-    let master = survey.master;
+    let cx = survey.cx;
     let may_evict = |task: &TaskFacts| {
         let is_service = task.traits.workload == Workload::Service;
         let suits_cause = match cause {
@@ -130,7 +130,7 @@ fn list_groups(
                     && task.traits.priority < demand.spec.priority
             }
         };
-        suits_cause && !task.row.kill_requested && task.is_preemptible(&master.registry)
+        suits_cause && !task.row.kill_requested && task.is_preemptible(&cx.registry)
     };
 
     let mut agents: BTreeSet<AgentId> = BTreeSet::new();
@@ -163,7 +163,7 @@ fn list_groups(
 
 /// Adds the agents on which other members of the gangs may run, and drops the gangs that are still being launched.
 fn add_gang_agents(survey: &mut Survey<'_>, keys: &mut BTreeSet<GroupKey>, agents: &mut BTreeSet<AgentId>) {
-    let master = survey.master;
+    let cx = survey.cx;
     let frameworks: BTreeSet<FrameworkId> = keys
         .iter()
         .filter_map(|key| match key {
@@ -173,12 +173,12 @@ fn add_gang_agents(survey: &mut Survey<'_>, keys: &mut BTreeSet<GroupKey>, agent
         .collect();
 
     for framework in frameworks {
-        for key in master.registry.tasks_of(&framework) {
+        for key in cx.registry.tasks_of(&framework) {
             survey.cost += MATCH_COST;
-            agents.extend(master.registry.tasks.get(&key).map(|row| row.agent.clone()));
+            agents.extend(cx.registry.tasks.get(&key).map(|row| row.agent.clone()));
         }
 
-        let launches = master.proposals.launches().filter(|launch| launch.framework == framework);
+        let launches = cx.proposals.launches().filter(|launch| launch.framework == framework);
         for task in launches.flat_map(|launch| &launch.tasks) {
             if let Some(gang) = TaskTraits::from_labels(task.info.labels.as_ref()).gang {
                 keys.remove(&GroupKey::Gang(framework.clone(), gang));
@@ -191,7 +191,7 @@ impl Group {
     fn new(survey: &Survey<'_>, members: Vec<Arc<TaskFacts>>) -> Option<Self> {
         let rank_of = |task: &Arc<TaskFacts>| Rank {
             is_service: task.traits.workload == Workload::Service,
-            shares: Reverse(survey.master.allocator.role_shares(&task.role)),
+            shares: Reverse(survey.cx.allocator.role_shares(&task.role)),
             priority: task.traits.priority,
         };
         let age_of = |task: &Arc<TaskFacts>| {
@@ -342,7 +342,7 @@ impl<'s, 'a> Selection<'s, 'a> {
         let mut by_role: BTreeMap<&str, Quantities> = BTreeMap::new();
         for task in &self.groups[group].members {
             let amounts = by_role.entry(top_level(&task.role)).or_default();
-            *amounts = amounts.plus(&self.survey.master.allocator.measure_unreserved(&task.resources));
+            *amounts = amounts.plus(&self.survey.cx.allocator.measure_unreserved(&task.resources));
         }
 
         let keeps_guarantee =
@@ -352,7 +352,7 @@ impl<'s, 'a> Selection<'s, 'a> {
 
     fn release(&self, quotas: &mut QuotaOutlook<'a>, group: usize) {
         for task in &self.groups[group].members {
-            quotas.release(&task.role, &self.survey.master.allocator.measure_unreserved(&task.resources));
+            quotas.release(&task.role, &self.survey.cx.allocator.measure_unreserved(&task.resources));
         }
     }
 
@@ -422,7 +422,7 @@ impl<'s, 'a> Selection<'s, 'a> {
             self.chosen.remove(&group);
             let mut quotas = self.quotas.clone();
             for task in &self.groups[group].members {
-                quotas.charge(&task.role, &self.survey.master.allocator.measure_unreserved(&task.resources));
+                quotas.charge(&task.role, &self.survey.cx.allocator.measure_unreserved(&task.resources));
             }
 
             let role = self.demand.spec.role();

@@ -169,7 +169,7 @@ fn examine<'a>(
         return None;
     }
 
-    let allocator = &survey.master.allocator;
+    let allocator = &survey.cx.allocator;
     let present =
         allocator.measure(&demand.spec.shape.select(&site.room(site.available.clone(), |_| true), tasks));
     let lacking = allocator.cluster_share(&demand.amounts.times(tasks).minus(&present)).divided_by(tasks);
@@ -196,10 +196,7 @@ fn find_obstacle<'a>(
     for site in window {
         for occupant in survey.occupants(*site).iter() {
             if occupant.ending != Ending::Leaving && horizon.includes(occupant.ending) {
-                quotas.release(
-                    &occupant.role,
-                    &survey.master.allocator.measure_unreserved(&occupant.resources),
-                );
+                quotas.release(&occupant.role, &survey.cx.allocator.measure_unreserved(&occupant.resources));
             }
         }
     }

@@ -284,7 +284,7 @@ fn offers_that_waited_for_agents_follow_soon_whatever_their_usual_delay() {
         assert_eq!(harness.agent_event_types(&agents[0]), [AgentEventType::Registered]);
         harness.advance(allocation_delay_ms + 10);
         harness.input(Input::Tick);
-        let next_ms = harness.master.timers.next_ms();
+        let next_ms = harness.master.out.timers.next_ms();
         assert!(next_ms > Some(harness.now.cluster_ms), "another turn at once, at {next_ms:?}");
         assert_eq!(harness.events(&peer), []);
         harness.commit();

@@ -100,7 +100,7 @@ fn a_new_leaders_work_per_turn_does_not_grow_with_the_number_of_agents() {
     let mut now = Now { cluster_ms: registry.cluster_ms, wall_ms: 1 };
     let identity = MasterIdentity { master_id: "m".to_owned(), node_id: 9, ..Default::default() };
     let mut next = vec![Input::Elected { registry: registry.clone(), identity, seed: [3; 32] }];
-    let done = |master: &Master| (master.usage.agent_count(), master.timers.agents_awaited().count());
+    let done = |master: &Master| (master.usage.agent_count(), master.out.timers.agents_awaited().count());
     let (mut max, mut turns) = ((0, 0), 0);
     while done(&master) != (AGENTS, AGENTS) {
         let before = done(&master);
@@ -127,8 +127,8 @@ fn a_new_leaders_work_per_turn_does_not_grow_with_the_number_of_agents() {
 fn deadlines_of_all_agents_are_armed() {
     let mut harness = elected(many_agents());
     harness.advance(1_000);
-    assert_eq!(harness.master.timers.agents_awaited().count(), AGENT_COUNT);
-    assert!(!harness.master.is_arming_deadlines());
+    assert_eq!(harness.master.out.timers.agents_awaited().count(), AGENT_COUNT);
+    assert!(!harness.master.warmup.is_arming_deadlines());
     harness.advance(harness.config.agent_grace_ms);
     let left = harness.registry.reachable_agents();
     assert!((AGENT_COUNT / 2..AGENT_COUNT).contains(&left), "agents are removed gradually, {left} are left");
@@ -139,9 +139,9 @@ fn deadlines_of_all_agents_are_armed() {
 fn agents_waiting_to_be_marked_unreachable_are_rechecked_rarely() {
     let mut harness = elected(many_agents());
     harness.advance(harness.config.agent_grace_ms + 1_000);
-    let awaited = harness.master.timers.agents_awaited().count();
+    let awaited = harness.master.out.timers.agents_awaited().count();
     assert!(awaited > AGENT_COUNT / 2, "{awaited} are awaited");
-    let soon = harness.master.timers.due_by(harness.now.cluster_ms + 200);
+    let soon = harness.master.out.timers.due_by(harness.now.cluster_ms + 200);
     assert!(soon <= awaited / 20, "{soon} of {awaited} are due within 200 ms");
 }
 

@@ -39,10 +39,10 @@ fn a_pending_executor_is_charged_once_whatever_the_outcome_of_its_launches() {
         // The launch that starts the executor fails, but the other launch still needs the executor.
         let (proposal, _) = harness.queue.pop_front().unwrap();
         harness.input(Input::ProposalFailed { proposal, unknown, reason: "lost".to_owned() });
-        let free = harness.master.allocator.free(&agent.id).to_string();
+        let free = harness.master.cx.allocator.free(&agent.id).to_string();
         assert_eq!(free, if unknown { "" } else { "cpus:1;mem:64" });
         harness.commit();
-        let free = harness.master.allocator.free(&agent.id).to_string();
+        let free = harness.master.cx.allocator.free(&agent.id).to_string();
         assert_eq!(free, if unknown { "" } else { "cpus:1;mem:64" }, "neither more nor less than before");
     }
 }

@@ -120,7 +120,7 @@ impl World {
     /// checked against the agent.
     fn ended_on(&self, agent: &AgentId) -> BTreeSet<TaskKey> {
         let registry = self.harness.master.registry();
-        let keys: BTreeSet<TaskKey> = self.harness.master.reports.terminated_on(agent).cloned().collect();
+        let keys: BTreeSet<TaskKey> = self.harness.master.cx.reports.terminated_on(agent).cloned().collect();
         for key in &keys {
             let Some(record) = registry.tasks.get(key).filter(|record| record.agent_id() == *agent) else {
                 continue;

@@ -82,7 +82,7 @@ impl World {
                 left = left.less(&entry.resources);
             }
             if master.is_serving() && all_fit {
-                let free = master.allocator.free(id);
+                let free = master.cx.allocator.free(id);
                 assert_eq!(left.to_string(), free.to_string(), "agent {id}: free besides {held:#?}");
             }
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::PassResult;
 use crate::allocator::Demand;
 use crate::ids::AgentId;
-use crate::master::core::Master;
+use crate::master::context::Context;
 use crate::master::queue::demand::{ClaimKind, Entry, Origin};
 use crate::master::queue::planning::candidate::{Candidate, Scan};
 use crate::master::queue::planning::survey::Survey;
@@ -17,11 +17,11 @@ use crate::master::queue::{Claims, Queue};
 const REPLACEMENT_STALL_MS: u64 = 400;
 
 /// Lists the demands that hold a claim or have stalled, sorted by key.
-pub(super) fn list<'a>(master: &'a Master, queue: &Queue, result: &mut PassResult) -> Vec<Candidate<'a>> {
+pub(super) fn list<'a>(cx: &'a Context, queue: &Queue, result: &mut PassResult) -> Vec<Candidate<'a>> {
     let claimants: BTreeSet<&DemandKey> = queue.claims.values().flatten().map(|claim| &claim.key).collect();
     let mut offered: BTreeMap<&DemandKey, BTreeMap<AgentId, u32>> = BTreeMap::new();
     let mut replacements: BTreeMap<&DemandKey, u32> = BTreeMap::new();
-    for offer in master.offers.directed() {
+    for offer in cx.offers.directed() {
         if let Some(directed) = &offer.directed {
             if directed.is_replacement {
                 *replacements.entry(&directed.key).or_default() += directed.tasks;
@@ -34,8 +34,8 @@ pub(super) fn list<'a>(master: &'a Master, queue: &Queue, result: &mut PassResul
     let mut candidates = Vec::new();
     for (key, entry) in &queue.entries {
         let has_claim = claimants.contains(key);
-        let stalls_at_ms = find_stall_time(master, queue, key, entry);
-        if !has_claim && stalls_at_ms > master.now.cluster_ms {
+        let stalls_at_ms = find_stall_time(cx, queue, key, entry);
+        if !has_claim && stalls_at_ms > cx.now.cluster_ms {
             result.add_deadline(stalls_at_ms);
             continue;
         }
@@ -43,10 +43,9 @@ pub(super) fn list<'a>(master: &'a Master, queue: &Queue, result: &mut PassResul
         // A framework that is away keeps only the room that was made for it.
         let is_away = entry.spec.takes_offers() && entry.expires_at_ms.is_some();
         let is_listening =
-            !entry.spec.takes_offers() || master.allocator.wants_offers(&key.framework, entry.spec.role());
+            !entry.spec.takes_offers() || cx.allocator.wants_offers(&key.framework, entry.spec.role());
         if is_listening || (is_away && has_claim) {
-            let mut candidate =
-                new_candidate(master, queue, key, entry, offered.remove(key).unwrap_or_default());
+            let mut candidate = new_candidate(cx, queue, key, entry, offered.remove(key).unwrap_or_default());
             candidate.may_make_room &= !is_away;
             candidate.offered_replacements = replacements.get(key).copied().unwrap_or(0);
             candidates.push(candidate);
@@ -56,30 +55,30 @@ pub(super) fn list<'a>(master: &'a Master, queue: &Queue, result: &mut PassResul
 }
 
 /// Returns when the demand stalls. That is sooner for a replacement, and at once if the last leader made room for it.
-fn find_stall_time(master: &Master, queue: &Queue, key: &DemandKey, entry: &Entry) -> u64 {
+fn find_stall_time(cx: &Context, queue: &Queue, key: &DemandKey, entry: &Entry) -> u64 {
     if queue.recovery.is_beneficiary(key) {
         return 0;
     }
 
     let mut losses = queue.losses.list(&key.framework);
     if entry.spec.is_service && losses.any(|loss| loss.covers(&entry.spec.resources)) {
-        let saved_ms = master.config.queue.stall_ms.saturating_sub(REPLACEMENT_STALL_MS);
+        let saved_ms = cx.config.queue.stall_ms.saturating_sub(REPLACEMENT_STALL_MS);
         return entry.stalls_at_ms.saturating_sub(saved_ms);
     }
     entry.stalls_at_ms
 }
 
 fn new_candidate<'a>(
-    master: &'a Master,
+    cx: &'a Context,
     queue: &Queue,
     key: &DemandKey,
     entry: &Entry,
     offered: BTreeMap<AgentId, u32>,
 ) -> Candidate<'a> {
-    let allocator = &master.allocator;
+    let allocator = &cx.allocator;
     let spec = &entry.spec;
     let backoff = queue.backoffs.get(key);
-    let is_suspended = backoff.is_some_and(|backoff| backoff.suspended_until_ms > master.now.cluster_ms);
+    let is_suspended = backoff.is_some_and(|backoff| backoff.suspended_until_ms > cx.now.cluster_ms);
     let avoided = backoff.into_iter().flat_map(|backoff| backoff.avoided.keys()).chain(&entry.used_agents);
 
     // A driver avoids its last agent only for a few seconds, and then gets back the resources that are held there.

@@ -1,29 +1,27 @@
-//! Adapter between `Master` and the driver supervisor: builds the supervisor's context and performs its requests.
+//! Handlers of the driver supervisor: builds its context and performs its requests.
 
-use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1;
 
-use super::core::Master;
-use super::drivers::{Context, ProposalTag, Request, Supervisor};
-use super::effect::Effect;
-use super::proposals::{Pending, PendingLaunch, PendingTask};
 use crate::ids::TaskKey;
+use crate::master::drivers::{self, ProposalTag, Request, Supervisor};
+use crate::master::proposals::{PendingLaunch, PendingTask};
+use crate::master::{Effect, Master, Pending};
 use crate::registry::{self, LaunchDriver, Operation, role_of};
 
 impl Master {
     /// Calls the supervisor, then performs its requests in order.
     pub(super) fn with_supervisor<R>(
         &mut self,
-        call: impl FnOnce(&mut Supervisor, &mut Context<'_>) -> R,
+        call: impl FnOnce(&mut Supervisor, &mut drivers::Context<'_>) -> R,
     ) -> R {
         let mut requests = Vec::new();
-        let mut context = Context {
-            now: self.now,
-            registry: &self.registry,
-            config: &self.config,
+        let mut context = drivers::Context {
+            now: self.cx.now,
+            registry: &self.cx.registry,
+            config: &self.cx.config,
             failure_detector: &self.failure_detector,
-            judge: &self.judge,
-            allocator: &self.allocator,
+            judge: &self.cx.judge,
+            allocator: &self.cx.allocator,
             id_generator: &mut self.id_generator,
             requests: &mut requests,
         };
@@ -38,17 +36,17 @@ impl Master {
     fn perform_supervisor_request(&mut self, request: Request) {
         match request {
             Request::Propose { operation, tag } => self.propose_for_supervisor(operation, tag),
-            Request::Reply { request, reply } => self.reply(request, reply),
+            Request::Reply { request, reply } => self.out.reply(request, reply),
             Request::CloseFramework { framework_id, message } => {
-                if let Some(connection) = self.framework_stream(&framework_id) {
+                if let Some(connection) = self.cx.framework_stream(&framework_id) {
                     self.deactivate_framework(&framework_id);
-                    self.close_with_error(connection, message);
+                    self.out.close_with_error(connection, message);
                     self.disconnect_framework(&framework_id);
                 }
             }
             Request::RemoveFramework { framework_id, reason } => {
-                let removing = self.frameworks.get(&framework_id).is_some_and(|session| session.removing);
-                if self.registry.frameworks.contains_key(&framework_id) && !removing {
+                let removing = self.cx.frameworks.get(&framework_id).is_some_and(|session| session.removing);
+                if self.cx.registry.frameworks.contains_key(&framework_id) && !removing {
                     self.propose_framework_removal(&framework_id, &reason, None);
                 }
             }
@@ -58,13 +56,13 @@ impl Master {
                 let _ = self.acknowledge(&agent_id, &task, uuid);
             }
             Request::RecordLiveHost { agent_id } => {
-                self.record_host_call(&agent_id);
+                self.failure_detector.record_host_call(&self.cx, &agent_id);
                 self.start_failure_detector();
             }
             Request::RecordObservation { name, generation, observation } => {
                 self.on_driver_observed(&name, generation, observation.as_ref());
             }
-            Request::Log(event) => self.effects.push(Effect::Log(event)),
+            Request::Log(event) => self.out.push(Effect::Log(event)),
         }
     }
 
@@ -101,17 +99,4 @@ fn pending_launch(launch: &LaunchDriver, tag: ProposalTag) -> Option<PendingLaun
         request: None,
         tag: Some(tag),
     })
-}
-
-/// Builds an ACKNOWLEDGE event for an agent.
-pub(super) fn acknowledge_event(task: &TaskKey, uuid: bytes::Bytes) -> Event {
-    Event {
-        r#type: Some(event::Type::Acknowledge as i32),
-        acknowledge: Some(event::Acknowledge {
-            framework_id: Some(task.framework.to_proto()),
-            task_id: Some(task.task.to_proto()),
-            uuid: Some(uuid),
-        }),
-        ..Default::default()
-    }
 }

@@ -1,17 +1,41 @@
-//! Dispatch of proposal outcomes and failures to the module that made each proposal.
+//! Handlers of proposals: makes them, and dispatches their outcomes and failures.
 
-use super::core::Master;
-use super::effect::LogLevel;
-use super::input::ProposalId;
-use super::proposals::Pending;
-use super::timers::Timer;
-use crate::registry::Outcome;
+use crate::master::operator::resources::request_volume_confirmations;
+use crate::master::proposals::RETRY_DELAY_MS;
+use crate::master::{Effect, LogLevel, Master, Pending, ProposalId, Timer};
+use crate::registry::{Envelope, Operation, Outcome};
 use crate::validation::RejectionKind;
 
-/// Delay before a failed proposal is retried.
-pub(super) const RETRY_DELAY_MS: u64 = 500;
-
 impl Master {
+    /// Proposes an operation. Pending agent reports are proposed first, so that it follows them in the log.
+    pub(super) fn propose(&mut self, operation: Operation, pending: Pending) {
+        if !matches!(
+            operation,
+            Operation::Observe(_)
+                | Operation::TakeLead(_)
+                | Operation::Tick(_)
+                | Operation::ConsistencyCheck(_)
+        ) {
+            self.propose_reports();
+        }
+
+        let proposal = self.cx.proposals.issue_id(self.cx.now.cluster_ms);
+        if let Pending::Launch(launch) = &pending {
+            self.backlog.on_proposed(proposal, launch);
+        }
+        self.cx.proposals.insert(proposal, pending);
+
+        let envelope = Envelope {
+            epoch: self.cx.registry.epoch,
+            cluster_ms: self.cx.now.cluster_ms,
+            wall_ms: self.cx.now.wall_ms,
+            proposal,
+            node_id: self.cx.identity.node_id,
+            operation: Some(operation),
+        };
+        self.out.push(Effect::Propose { proposal, envelope: Box::new(envelope) });
+    }
+
     pub(super) fn on_outcome(&mut self, pending: Pending, outcome: Outcome) {
         match pending {
             Pending::TakeLead => self.on_take_lead_applied(&outcome),
@@ -23,7 +47,7 @@ impl Master {
                 self.on_settings_applied(request, overcommit_error, &outcome)
             }
             Pending::Stores { request, call } => self.on_store_call_applied(request, &call, &outcome),
-            Pending::RouteClaims => self.on_route_claims_applied(),
+            Pending::RouteClaims => self.route_claims.recheck(),
             Pending::FrameworkRemoval { framework, request } => {
                 self.on_framework_removed(&framework, request, &outcome);
             }
@@ -35,13 +59,13 @@ impl Master {
             }
             Pending::Reregistration { agents } => self.on_reregistrations_applied(agents, outcome),
             Pending::AgentUnreachable { agent } => {
-                self.view.counters.removals += 1;
-                self.view.counters.removals_unhealthy += 1;
+                self.out.view.counters.removals += 1;
+                self.out.view.counters.removals_unhealthy += 1;
                 self.on_agent_lost(&agent, outcome);
             }
             Pending::AgentRemoval { agent } => {
-                self.view.counters.removals += 1;
-                self.view.counters.removals_unregistered += 1;
+                self.out.view.counters.removals += 1;
+                self.out.view.counters.removals_unregistered += 1;
                 self.on_agent_lost(&agent, outcome);
             }
             Pending::AgentDisconnect { agent } => self.on_agent_disconnected(&agent, outcome),
@@ -53,51 +77,48 @@ impl Master {
             Pending::Supervisor(tag) => {
                 self.with_supervisor(|supervisor, cx| supervisor.on_outcome(cx, tag, &outcome));
             }
-            Pending::FeatureLevel => self.request_volume_confirmations(),
+            Pending::FeatureLevel => request_volume_confirmations(&self.cx, &mut self.out),
             Pending::Tick | Pending::FrameworkDisconnect | Pending::Kill => {}
         }
     }
 
     pub(super) fn on_proposal_failed(&mut self, proposal: ProposalId, unknown: bool, reason: &str) {
-        let Some(pending) = self.proposals.take(proposal) else { return };
-        self.log(LogLevel::Warn, "proposal failed", vec![("reason", reason.to_owned())]);
+        let Some(pending) = self.cx.proposals.take(proposal) else { return };
+        self.out.log(LogLevel::Warn, "proposal failed", vec![("reason", reason.to_owned())]);
         self.backlog.on_failed(proposal);
         self.has_unknown_outcome |= unknown;
 
         match pending {
             // These are idempotent, so they can be retried whatever the outcome.
             Pending::TakeLead => self.retry_take_lead(),
-            Pending::Reports(batch) => self.on_reports_failed(batch),
-            Pending::RouteClaims => self.on_route_claims_failed(),
-            Pending::Preemption { task } => self.on_preemption_failed(task),
+            Pending::Reports(batch) => {
+                self.cx.reports.requeue(batch);
+                self.arm_reports();
+            }
+            Pending::RouteClaims => self.route_claims.recheck_later(&self.cx),
+            Pending::Preemption { task } => self.queue.on_preemption_failed(&self.cx, &mut self.out, task),
             // The allocator has already applied the suppression. The record is for display.
             Pending::Tick | Pending::FeatureLevel | Pending::Kill | Pending::Suppression { .. } => {}
             // The outcome is unknown, so the resources stay charged for the rest of this leadership.
             Pending::Launch(mut launch) if unknown => {
                 if let Some(request) = launch.request.take() {
-                    self.reject(
-                        request,
-                        RejectionKind::Unavailable,
-                        format!("commit outcome unknown, the request may have been applied: {reason}"),
-                    );
+                    let message =
+                        format!("commit outcome unknown, the request may have been applied: {reason}");
+                    self.out.reject(request, RejectionKind::Unavailable, message);
                 }
                 if let Some(tag) = launch.tag.clone() {
                     self.with_supervisor(|supervisor, cx| {
                         supervisor.on_proposal_failed(cx, tag, true, reason)
                     });
                 }
-                self.proposals.insert(proposal, Pending::Launch(launch));
+                self.cx.proposals.insert(proposal, Pending::Launch(launch));
             }
             Pending::Launch(launch) => self.on_launch_failed(launch, reason),
             Pending::Subscription(subscription) => self.on_subscription_failed(&subscription),
             Pending::FrameworkChange { request, .. }
             | Pending::Settings { request, .. }
             | Pending::Stores { request, .. } => {
-                self.reject(
-                    request,
-                    RejectionKind::Unavailable,
-                    format!("the change was not committed: {reason}"),
-                );
+                self.out.reject_uncommitted(request, reason);
             }
             Pending::FrameworkRemoval { framework, request } => {
                 self.on_framework_removal_failed(&framework, request, reason);
@@ -109,12 +130,12 @@ impl Master {
             // The registry still has their old state, so the deadlines fire again.
             Pending::FrameworkDisconnect | Pending::AgentDisconnect { .. } | Pending::AgentRemoval { .. } => {
                 // Delay the retry: an immediate one would fail for the same reason, in a busy loop.
-                self.timers.arm(self.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
+                self.out.timers.arm(self.cx.now.cluster_ms + RETRY_DELAY_MS, Timer::Retry);
             }
             Pending::Fleet(pending) => self.on_fleet_proposal_failed(pending, reason),
             Pending::AgentUnreachable { agent } => {
-                let at_ms = self.now.cluster_ms + self.config.agent_ping_interval_ms;
-                self.timers.arm(at_ms, Timer::Agent(agent));
+                let at_ms = self.cx.now.cluster_ms + self.cx.config.agent_ping_interval_ms;
+                self.out.timers.arm(at_ms, Timer::Agent(agent));
             }
             Pending::Supervisor(tag) => {
                 self.with_supervisor(|supervisor, cx| {
@@ -126,32 +147,29 @@ impl Master {
 
     /// Proposes again the disconnections, agent removals, drain completions and evictions that the registry lacks.
     pub(super) fn retry_proposals(&mut self) {
-        self.retry_drains();
+        self.fleet.retry_drains();
+        self.complete_drains();
         self.retry_preemptions();
         for id in self.unregistering.clone() {
             self.propose_agent_removal(&id, "the agent left");
         }
 
-        let frameworks: Vec<_> = self
-            .registry
-            .frameworks
-            .iter()
-            .filter(|(id, record)| {
-                self.registry.is_framework_connected(record) && self.framework_stream(id).is_none()
-            })
-            .map(|(id, _)| id.clone())
+        let registry = &self.cx.registry;
+        let connected =
+            registry.frameworks.iter().filter(|(_, record)| registry.is_framework_connected(record));
+        let frameworks: Vec<_> = connected
+            .map(|(id, _)| id)
+            .filter(|id| self.cx.framework_stream(id).is_none())
+            .cloned()
             .collect();
         for id in frameworks {
             self.disconnect_framework(&id);
         }
 
-        let agents: Vec<_> = self
-            .registry
-            .agents
-            .iter()
-            .filter(|(id, record)| self.registry.is_agent_connected(record) && !self.agents.contains_key(*id))
-            .map(|(id, _)| id.clone())
-            .collect();
+        let connected =
+            self.cx.registry.agents.iter().filter(|(_, record)| self.cx.registry.is_agent_connected(record));
+        let agents: Vec<_> =
+            connected.map(|(id, _)| id).filter(|id| !self.cx.agents.contains_key(*id)).cloned().collect();
         for id in agents {
             self.disconnect_agent(&id);
         }
@@ -160,18 +178,15 @@ impl Master {
     /// Reconciles leader-local state with the registry, because a proposal with an unknown outcome may have been
     /// committed.
     pub(super) fn resync_with_registry(&mut self) {
-        let removed: Vec<_> = self
-            .frameworks
-            .iter()
-            .filter(|(id, session)| session.stream.is_some() && !self.registry.frameworks.contains_key(*id))
-            .map(|(id, _)| id.clone())
-            .collect();
+        let connected = self.cx.frameworks.keys().filter(|id| self.cx.framework_stream(id).is_some());
+        let removed: Vec<_> =
+            connected.filter(|id| !self.cx.registry.frameworks.contains_key(*id)).cloned().collect();
         for id in removed {
             self.on_framework_removed(&id, None, &Outcome::Done);
         }
 
         let unknown: Vec<_> =
-            self.registry.agents.keys().filter(|id| self.is_untracked_agent(id)).cloned().collect();
+            self.cx.registry.agents.keys().filter(|id| self.is_untracked_agent(id)).cloned().collect();
         for id in unknown {
             self.sync_allocator_agent(&id);
         }
