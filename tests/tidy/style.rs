@@ -115,3 +115,23 @@ fn destructuring_comments_and_unit_tests_are_allowed() {
         assert!(check_file(code).is_empty(), "{code}");
     }
 }
+
+#[test]
+fn only_the_handlers_of_the_master_core_see_the_whole_master() {
+    let takes_master = |line: &str| {
+        let mut words = line.split(|character: char| !character.is_alphanumeric() && character != ':');
+        is_code(line) && words.any(|word| word == "Master")
+    };
+
+    let mut users = files("rs");
+    users.retain(|(path, text)| {
+        path.starts_with("scheduler/core/src/master")
+            && is_product_file(path)
+            && text.lines().any(takes_master)
+    });
+    assert!(!users.is_empty(), "the master core has moved");
+    for (path, _) in users {
+        let is_handler = path.with_extension("").starts_with("scheduler/core/src/master/core");
+        assert!(is_handler, "{}: take `&Context`, and return the decision", path.display());
+    }
+}
