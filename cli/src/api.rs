@@ -128,11 +128,6 @@ pub(crate) fn rejection_status(error: &anyhow::Error) -> Option<u16> {
     }
 }
 
-/// Returns whether the masters are too old for a view, or hide it from the client. No other error may read as "empty".
-pub(crate) fn is_withheld(error: &anyhow::Error) -> bool {
-    matches!(rejection_status(error), Some(401 | 403 | 404))
-}
-
 /// Replaces a 404 that comes from masters without the dashboard's API, and returns any other error unchanged.
 pub(crate) async fn explain_if_too_old(client: &Client, error: anyhow::Error) -> anyhow::Error {
     let is_missing = |error: &anyhow::Error| rejection_status(error) == Some(404);

@@ -275,3 +275,19 @@ async fn job_commands_reach_streams_on_masters_that_run_no_jobs() {
         assert!(output.status.success() && output.stdout.contains(expected), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn warnings_that_cannot_be_read_are_reported() {
+    let master = master().await;
+    master.on_tepui(|_, _| {
+        let driver = serde_json::json!({
+            "spec": {"name": "etl", "command": {}}, "state": "DRIVER_RUNNING", "task_id": {"value": "etl.g1"},
+            "registers": [{"key": "tepui.warnings"}],
+        });
+        let response = serde_json::json!({"type": "GET_DRIVERS", "get_drivers": {"drivers": [driver]}});
+        Ok(serde_json::from_value(response).unwrap())
+    });
+
+    let output = tepui(master.address(), &["drivers"]).await;
+    assert!(output.stdout.contains("its warnings could not be read"), "{}", output.stderr);
+}

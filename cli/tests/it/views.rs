@@ -4,26 +4,28 @@ use axum::Router;
 use axum::routing::{get, post};
 use serde_json::{Value, json};
 use tepui_proto::{MediaType, wire};
-use tepui_sdk::tepui::operator::{Driver, Response, response};
+use tepui_sdk::tepui::operator::Response;
 use tepui_sdk::v1::master;
 use tepui_testkit::CommandOutput;
 use tokio::net::TcpListener;
 
 use crate::tepui;
 
-/// Runs a command against a master that has one driver, and sends `view` as each of its views.
-async fn run(view: &Value, command: &str) -> CommandOutput {
+/// Runs a command against a master that sends `view` as each of its views. Its one stream has corrupt registers.
+async fn run(view: &Value, line: &str) -> CommandOutput {
     let state = master::Response {
         r#type: Some(master::response::Type::GetAgents as i32),
         get_agents: Some(Default::default()),
+        get_frameworks: Some(Default::default()),
         get_tasks: Some(Default::default()),
         ..Default::default()
     };
-    let drivers = Response {
-        r#type: Some(response::Type::GetDrivers as i32),
-        get_drivers: Some(response::GetDrivers { drivers: vec![Driver::default()] }),
-        ..Default::default()
-    };
+    let command = json!({"environment": {"variables": [{"name": "TEPUI_JOB", "value": ""}]}});
+    let driver = json!({"spec": {"name": "etl", "command": command}, "state": "DRIVER_RUNNING"});
+    let drivers =
+        json!({"type": "GET_DRIVERS", "get_drivers": {"drivers": [driver]}, "state_get": {"value": "Pz8/"}});
+    let drivers: Response = serde_json::from_value(drivers).expect("a response");
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
 
@@ -33,9 +35,10 @@ async fn run(view: &Value, command: &str) -> CommandOutput {
         .route("/api/v1", post((headers, wire::encode(MediaType::Protobuf, &state))))
         .route("/tepui/v1/operator", post((headers, wire::encode(MediaType::Protobuf, &drivers))))
         .route("/tepui/v1/view/{name}", get(view.to_string()))
+        .route("/tepui/v1/auth/whoami", get("{}"))
         .route("/roles", get(view.to_string()));
 
-    let arguments: Vec<_> = command.split(' ').collect();
+    let arguments: Vec<_> = line.split(' ').collect();
     tokio::select! {
         output = tepui(&address, &arguments) => output,
         result = axum::serve(listener, router) => panic!("the master has stopped: {result:?}"),
@@ -44,7 +47,7 @@ async fn run(view: &Value, command: &str) -> CommandOutput {
 
 #[tokio::test]
 async fn an_unreadable_view_is_not_an_empty_list() {
-    for command in ["agents", "queue", "usage", "top", "events", "roles", "dismiss --all"] {
+    for command in ["agents", "queue", "usage", "top", "events", "roles", "dismiss --all", "volume list"] {
         let CommandOutput { status, stdout, stderr, .. } = run(&json!({}), command).await;
         assert!(!status.success() && stdout.is_empty(), "{command}: {stdout}");
         assert!(stderr.contains("decode the master's response"), "{command}: {stderr}");
@@ -53,9 +56,14 @@ async fn an_unreadable_view_is_not_an_empty_list() {
 
 #[tokio::test]
 async fn an_unreadable_view_is_not_a_healthy_cluster() {
-    for command in ["status", "drivers etl"] {
+    for (command, expected) in [
+        ("status", "Problems are unknown"),
+        ("drivers etl", "Problems are unknown"),
+        ("stream status", "its status is incomplete"),
+        ("job status", "UNKNOWN"),
+    ] {
         let CommandOutput { stdout, stderr, .. } = run(&json!({}), command).await;
-        assert!(stdout.contains("Problems are unknown"), "{command}: {stdout}{stderr}");
+        assert!(stdout.contains(expected), "{command}: {stdout}{stderr}");
     }
 }
 

@@ -22,9 +22,12 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default())).unwrap_or_default()
 }
 
-/// Returns the problems of the objects that the parameters select.
+/// Returns the problems of the objects that the parameters select, or none if the masters withhold them.
 pub async fn list_problems(client: &Client, object: &[(&str, &str)]) -> Result<Vec<Problem>> {
-    Ok(get::<Cluster>(client, &with_query(CLUSTER_PATH, object)).await?.problems)
+    match get::<Cluster>(client, &with_query(CLUSTER_PATH, object)).await {
+        Err(error) if error.is_withheld() => Ok(Vec::new()),
+        cluster => Ok(cluster?.problems),
+    }
 }
 
 /// Returns the user's principal, which is empty for an anonymous user.

@@ -103,6 +103,11 @@ impl WorkloadError {
         join_causes(&self.cause)
     }
 
+    /// Returns whether the masters are too old for a read, or hide its result. No other error may read as "empty".
+    pub fn is_withheld(&self) -> bool {
+        matches!(self.kind, ErrorKind::Rejected(401 | 403 | 404))
+    }
+
     pub fn root_cause(&self) -> &dyn Error {
         self.cause.root_cause()
     }

@@ -50,7 +50,8 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
 
 async fn list_in_state(client: &Client, state: &str) -> anyhow::Result<Vec<AgentRow>> {
     match api::list_agents_in_state(client, state).await {
-        Err(error) if api::is_withheld(&error) => Ok(Vec::new()),
+        // The masters are too old for this view, or hide it.
+        Err(error) if matches!(api::rejection_status(&error), Some(401 | 403 | 404)) => Ok(Vec::new()),
         rows => rows.with_context(|| format!("list the agents in the state {state}")),
     }
 }

@@ -13,6 +13,7 @@ use tepui_sdk::operator::Client;
 use tepui_std_ext::text::format_count;
 use tepui_views::Verbatim;
 use tepui_views::cluster::{Cluster, MasterRow, MasterState, Overview, Problem, Severity};
+use tepui_workloads::api::list_problems;
 use tokio::time::{Instant, sleep};
 
 use crate::api;
@@ -130,10 +131,9 @@ pub(crate) async fn describe_problems(client: &Client, format: Format, object: &
     if format == Format::Json {
         return String::new();
     }
-    match api::read::<Cluster>(client, &api::with_query(api::CLUSTER_PATH, object)).await {
-        Ok(cluster) => format!("\n{}", format_problems(&cluster.problems)).trim_end().to_owned(),
-        Err(error) if api::is_withheld(&error) => String::new(),
-        Err(error) => format!("\nProblems are unknown: {error:#}"),
+    match list_problems(client, object).await {
+        Ok(problems) => format!("\n{}", format_problems(&problems)).trim_end().to_owned(),
+        Err(error) => format!("\nProblems are unknown: {}", error.describe()),
     }
 }
 

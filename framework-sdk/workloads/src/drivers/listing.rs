@@ -45,7 +45,8 @@ pub async fn list(requester: &Requester, name: Option<&str>) -> Result<DriverLis
 
     let mut driver_warnings = BTreeMap::new();
     for driver in drivers.iter().filter(|driver| driver.state() == DriverState::DriverRunning) {
-        let warnings = Box::pin(reports::read_warnings(client, driver)).await.unwrap_or_default();
+        let warnings = Box::pin(reports::read_warnings(client, driver)).await;
+        let warnings = warnings.unwrap_or_else(|| vec!["its warnings could not be read".to_owned()]);
         if let Some(spec) = &driver.spec
             && !warnings.is_empty()
         {

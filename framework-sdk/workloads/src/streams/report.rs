@@ -14,7 +14,7 @@ use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 use tepui_streaming::submit::is_publish_only;
 
 use super::summary::StreamSummary;
-use crate::error::{Context, Result};
+use crate::error::{Context, ErrorKind, Result};
 use crate::{api, drivers};
 
 pub const DEFAULT_BATCHES: usize = 15;
@@ -42,19 +42,35 @@ pub struct StreamReport {
 
 pub async fn fetch_stream(client: &Client, driver: &Driver) -> Result<StreamReport> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
-    let status = read_register(client, &name, REGISTER_KEY).await?;
-    let now_ms = unix_time_ms();
+    let mut warning = None;
+    let status = warn_if_unreadable(read_register(client, &name, REGISTER_KEY).await, &mut warning)?;
+    let mut summary = StreamSummary::new(&status, unix_time_ms());
+    let waits_for = warn_if_unreadable(Box::pin(fetch_stall(client, driver)).await, &mut warning)?;
+    let receivers = warn_if_unreadable(fetch_receivers(client, &name, driver).await, &mut warning)?;
+    summary.warning = summary.warning.or(warning);
+
     Ok(StreamReport {
         state: drivers::state_name(driver),
         is_stopped: is_stopped(driver),
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
-        waits_for: Box::pin(fetch_stall(client, driver)).await?,
-        receivers: fetch_receivers(client, &name, driver).await?,
-        summary: StreamSummary::new(&status, now_ms),
+        waits_for,
+        receivers,
+        summary,
         name,
     })
+}
+
+/// Turns an unreadable response into a warning, because one stream's register must not hide the status of all others.
+fn warn_if_unreadable<T: Default>(result: Result<T>, warning: &mut Option<String>) -> Result<T> {
+    match result {
+        Err(error) if error.kind == ErrorKind::Other => {
+            warning.get_or_insert_with(|| format!("its status is incomplete: {}", error.describe()));
+            Ok(T::default())
+        }
+        result => result,
+    }
 }
 
 /// Returns the report of a stream with at least this many recent batches, if it has them.
@@ -62,8 +78,10 @@ pub async fn fetch_with_batches(client: &Client, driver: &Driver, batches: usize
     let mut stream = fetch_stream(client, driver).await?;
     if batches > stream.summary.batches.len() {
         // Jobs run by other builds, and newly started jobs, have no history.
-        let history = read_register(client, &stream.name, HISTORY_KEY).await?;
-        stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
+        let warning = &mut stream.summary.warning;
+        let history = warn_if_unreadable(read_register(client, &stream.name, HISTORY_KEY).await, warning)?;
+        let lags = warn_if_unreadable(read_register(client, &stream.name, LAGS_KEY).await, warning)?;
+        stream.summary.add_history(&history, &lags);
     }
     Ok(stream)
 }
@@ -80,16 +98,15 @@ pub async fn fetch_stall(client: &Client, driver: &Driver) -> Result<Option<Stri
         return Ok(Some(reason.to_owned()));
     }
 
-    // Older masters lack this view, and the client may lack the right to it.
-    let problems = api::list_problems(client, &[("kind", "stream"), ("id", spec.name())]).await;
-    Ok(problems.into_iter().flatten().find_map(|problem| problem.waiting_for))
+    let problems = api::list_problems(client, &[("kind", "stream"), ("id", spec.name())]).await?;
+    Ok(problems.into_iter().find_map(|problem| problem.waiting_for))
 }
 
 pub fn is_stopped(driver: &Driver) -> bool {
     driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
 }
 
-/// Reads a register. One that is missing or has another form reads as the default.
+/// Reads a register. One that is missing reads as the default.
 pub(super) async fn read_register<T: DeserializeOwned + Default>(
     client: &Client,
     job: &str,
@@ -97,7 +114,10 @@ pub(super) async fn read_register<T: DeserializeOwned + Default>(
 ) -> Result<T> {
     let found =
         client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
-    Ok(serde_json::from_slice(found.value()).unwrap_or_default())
+    if found.value().is_empty() {
+        return Ok(T::default());
+    }
+    serde_json::from_slice(found.value()).with_context(|| format!("decode the job's register `{key}`"))
 }
 
 async fn fetch_receivers(client: &Client, job: &str, driver: &Driver) -> Result<Vec<ReceiverAddress>> {
@@ -109,7 +129,7 @@ async fn fetch_receivers(client: &Client, job: &str, driver: &Driver) -> Result<
     match client.state_get(job, RECEIVERS_KEY).await {
         // Masters before 0.3.0 show this register only to clients that may manage the job.
         Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Ok(Vec::new()),
-        // One driver's foreign register must not hide the status of all streams.
-        found => Ok(list_receivers(found.context("read the job's receivers")?.value()).unwrap_or_default()),
+        found => list_receivers(found.context("read the job's receivers")?.value())
+            .context("decode the job's receivers"),
     }
 }

@@ -124,9 +124,11 @@ async fn list(scope: &JobScope, format: Format) -> anyhow::Result<String> {
     for driver in &streams {
         let Some(spec) = &driver.spec else { continue };
         // The caller may lack the right to read registers. That must not hide the other rows.
-        let stall = Box::pin(streams::fetch_stall(client, driver)).await.unwrap_or_default();
-
-        let (state, details) = stream_status::describe_state(driver, stall.as_deref());
+        let (state, details) = match Box::pin(streams::fetch_stall(client, driver)).await {
+            Ok(stall) => stream_status::describe_state(driver, stall.as_deref()),
+            Err(error) if error.is_withheld() => stream_status::describe_state(driver, None),
+            Err(error) => ("UNKNOWN", error.describe()),
+        };
         table.row([
             spec.name().to_owned(),
             spec.role().to_owned(),

@@ -168,7 +168,7 @@ async fn list(job: Option<String>, agent: Option<String>, args: &ClientArgs) -> 
     let agent = find_agent(args, agent).await?;
     let mut sets = inventory::list_stored(&args.client()?).await?;
     inventory::ask_drivers(args, &mut sets, &|_| true).await?;
-    Box::pin(inventory::mark_missing(args, &mut sets)).await;
+    Box::pin(inventory::mark_missing(args, &mut sets)).await?;
     sets.retain(|set| job.is_none() || set.job == job);
     sets.retain(|set| agent.as_ref().is_none_or(|agent| *agent == set.location.agent_id));
     sets.sort_by_key(|set| (set.job.clone(), set.index));
@@ -286,7 +286,7 @@ async fn find_unused(id: &str, args: &ClientArgs) -> anyhow::Result<VolumeSet> {
 
 async fn adopt(id: &str, args: &DriverArgs) -> anyhow::Result<()> {
     let mut set = find_unused(id, &args.client).await?;
-    Box::pin(inventory::mark_missing(&args.client, std::slice::from_mut(&mut set))).await;
+    Box::pin(inventory::mark_missing(&args.client, std::slice::from_mut(&mut set))).await?;
     ensure!(
         set.state != VolumeState::Missing,
         "{id} is missing on {}; mount its disk, or run `tepui volume delete {id}`",

@@ -12,6 +12,7 @@ use tepui_proto::job_driver;
 use tepui_proto::placement::{find_resource_owner, parse_volume_id};
 use tepui_proto::resources::Resources;
 use tepui_sdk::operator::Client;
+use tepui_workloads::api::list_problems;
 use tepui_workloads::jobs::{JobHandle, UNEXPECTED_RESPONSE};
 
 use super::transfer::Transfer;
@@ -116,9 +117,9 @@ pub(super) async fn list_stored(client: &Client) -> anyhow::Result<Vec<VolumeSet
 }
 
 /// Marks the volumes that the masters report as missing, if the user may view their problems.
-pub(super) async fn mark_missing(args: &ClientArgs, sets: &mut [VolumeSet]) {
-    let cluster: tepui_views::cluster::Cluster = api::get(args, api::CLUSTER_PATH).await.unwrap_or_default();
-    for problem in cluster.problems.iter().filter(|problem| problem.kind == "volume_missing") {
+pub(super) async fn mark_missing(args: &ClientArgs, sets: &mut [VolumeSet]) -> anyhow::Result<()> {
+    let problems = list_problems(&args.client()?, &[]).await.context("look for missing volumes")?;
+    for problem in problems.iter().filter(|problem| problem.kind == "volume_missing") {
         let volume = problem.volume.as_deref().unwrap_or_default();
         let shared_id = volume.rsplit_once('.').map_or(volume, |(id, _)| id);
         for set in sets.iter_mut().filter(|set| problem.object.id == set.location.agent_id) {
@@ -127,6 +128,7 @@ pub(super) async fn mark_missing(args: &ClientArgs, sets: &mut [VolumeSet]) {
             }
         }
     }
+    Ok(())
 }
 
 /// Returns some of the volumes of the registered agents, with their states.
