@@ -341,6 +341,14 @@ impl Fleet {
     /// Returns the running tasks whose absence may be the fault of the driver's host or of a link.
     fn list_spared(&self, now_ms: u64) -> BTreeSet<String> {
         let is_isolated = self.is_isolated();
+        // If all are inherited, they may be absent because they cannot work with this driver.
+        let has_compatible_peer = self.tasks.values().any(|executor| {
+            executor.running
+                && !executor.killed
+                && !executor.is_inherited
+                && self.find_remote_agent(executor).is_some()
+        });
+        let awaits_repair = now_ms < self.cut_off_until_ms && has_compatible_peer;
 
         let mut spared = BTreeSet::new();
         for (task, executor) in &self.tasks {
@@ -349,7 +357,6 @@ impl Fleet {
             }
 
             let awaits_judge = is_isolated && now_ms.saturating_sub(executor.since_ms) < ISOLATED_TIMEOUT_MS;
-            let awaits_repair = now_ms < self.cut_off_until_ms && !executor.is_inherited;
             if awaits_judge || awaits_repair || self.receivers.spared.contains(task) {
                 spared.insert(task.clone());
             }

@@ -231,6 +231,27 @@ fn a_driver_that_stays_cut_off_keeps_its_executors_until_they_could_reconnect() 
 }
 
 #[test]
+fn a_driver_that_misses_its_own_executor_too_keeps_the_inherited_ones() {
+    let mut fleet = lose_all_but(&["x1"]);
+    let own = fleet.launch(0, Some("a4".into()));
+    fleet.on_status(0, &own, None, TaskRunning);
+
+    assert!(fleet.take_surplus(ISOLATED_TIMEOUT_MS).is_empty());
+    assert!(fleet.take_surplus(10 * ISOLATED_TIMEOUT_MS).is_empty());
+}
+
+#[test]
+fn inherited_executors_get_time_to_connect_after_a_repair() {
+    let mut fleet = lose_all_but(&["x1"]);
+    let repaired_ms = ISOLATED_TIMEOUT_MS / 2;
+    assert!(fleet.take_surplus(repaired_ms).is_empty());
+
+    connect(&mut fleet, repaired_ms, &["x1", "x2"]);
+    assert!(fleet.take_surplus(repaired_ms + RECONNECT_TIMEOUT_MS - 1).is_empty());
+    assert_eq!(names(fleet.take_surplus(repaired_ms + RECONNECT_TIMEOUT_MS)), ["x3"]);
+}
+
+#[test]
 fn receivers_that_are_spared_or_impaired_are_replaced_but_never_killed() {
     let only = |task: &str| BTreeSet::from([task.to_owned()]);
     let mut fleet = lose_all_but(&["x1"]);
