@@ -97,6 +97,9 @@ pub struct CheckState {
     /// Consecutive failures of a readiness check, and how many of them end a success.
     check_failures: u32,
     max_check_failures: Option<u32>,
+    /// Whether to report the next success of a readiness check even if it is no change. Before its restart, the agent
+    /// may have sent a notice of a failure that never became durable.
+    must_confirm_readiness: bool,
     /// Consecutive health check failures.
     failures: u32,
     healthy: Option<bool>,
@@ -110,6 +113,7 @@ impl CheckState {
         Self {
             init_steps: setup.init.len(),
             max_check_failures: setup.check_failures,
+            must_confirm_readiness: latest.is_some(),
             check: info.check.clone(),
             health_check: info.health_check.clone(),
             healthy: latest.and_then(|status| status.healthy),
@@ -186,12 +190,20 @@ impl CheckState {
         status.check_status = self.check_status;
     }
 
+    /// Returns whether the task has a readiness check, and `status` says that it passes.
+    pub(crate) fn is_ready_in(&self, status: &v1::TaskStatus) -> bool {
+        self.max_check_failures.is_some() && status.check_status.as_ref().is_some_and(is_check_passing)
+    }
+
     fn record_check(&mut self, result: &CheckResult) -> Option<CheckVerdict> {
         let status = check_status(self.check.as_ref()?, Some(result));
         let mut message = None;
         if let Some(max_failures) = self.max_check_failures {
             let passes = is_check_passing(&status);
             self.check_failures = if passes { 0 } else { self.check_failures.saturating_add(1) };
+            if passes && std::mem::take(&mut self.must_confirm_readiness) {
+                self.check_status = None;
+            }
 
             let has_passed = self.check_status.as_ref().is_some_and(is_check_passing);
             if has_passed && self.check_failures < max_failures {

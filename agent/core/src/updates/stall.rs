@@ -2,6 +2,8 @@
 //!
 //! A notice repeats the durable state, so a crash cannot undo it. It has no UUID, and is repeated instead of
 //! acknowledged. Tasks that still work get none, because there may be no other host for them.
+//!
+//! A task that has lost its readiness gets notices with the current result of its check, so it can also regain it.
 
 use tepui_proto::drain::guards_availability;
 use tepui_proto::v1::TaskState;
@@ -13,7 +15,10 @@ use crate::tasks::task::{Phase, Task};
 
 /// Minimum time before the first notice, and between two.
 const NOTICE_INTERVAL_MS: u64 = 5_000;
-const MESSAGE: &str = "the task has ended or is being killed, and its agent cannot write that to its disk";
+const READINESS_MESSAGE: &str =
+    "the task's readiness has changed, and its agent cannot write that to its disk";
+const END_MESSAGE: &str =
+    "the task has ended or is being killed, and its agent cannot write that to its disk";
 
 /// A record that a ping has found pending.
 #[derive(Clone, Copy)]
@@ -30,8 +35,8 @@ impl Agent {
             if turn.now.mono_ms < stall.notify_at_ms {
                 return;
             }
-            for task in self.tasks.values().filter(|task| self.appears_healthy_falsely(task)) {
-                self.withdraw_health(turn, task);
+            for task in self.tasks.values() {
+                self.notify_if_outdated(turn, task);
             }
         }
 
@@ -39,22 +44,32 @@ impl Agent {
         self.journal_stall = (record <= self.last_record).then_some(JournalStall { record, notify_at_ms });
     }
 
-    fn appears_healthy_falsely(&self, task: &Task) -> bool {
-        let Some(reported) = task.outbox.latest_durable(self.durable_record) else { return false };
-        let is_guarded = self.frameworks.get(&task.key.framework_id).is_some_and(guards_availability);
-        let appears_healthy =
-            reported.state() == TaskState::TaskRunning && reported.healthy.unwrap_or(is_guarded);
-        let is_ending = task.phase == Phase::Done || task.kill.is_some();
-
+    fn notify_if_outdated(&self, turn: &mut Turn<'_>, task: &Task) {
+        let Some(reported) = task.outbox.latest_durable(self.durable_record) else { return };
         // A notice must not overtake an update that is being delivered.
-        appears_healthy && is_ending && !task.abandoned && task.outbox.head(self.durable_record).is_none()
+        let is_delivering = task.outbox.head(self.durable_record).is_some();
+        if reported.state() != TaskState::TaskRunning || task.abandoned || is_delivering {
+            return;
+        }
+
+        let is_guarded = self.frameworks.get(&task.key.framework_id).is_some_and(guards_availability);
+        let is_ending = task.phase == Phase::Done || task.kill.is_some();
+        let has_lost_readiness = task.executor.is_none()
+            && task.checks.is_ready_in(reported)
+            && task.outbox.statuses().any(|pending| !task.checks.is_ready_in(pending));
+
+        if is_ending && reported.healthy.unwrap_or(is_guarded) {
+            self.send_notice(turn, task, END_MESSAGE, Some(false));
+        } else if !is_ending && has_lost_readiness {
+            self.send_notice(turn, task, READINESS_MESSAGE, reported.healthy);
+        }
     }
 
-    fn withdraw_health(&self, turn: &mut Turn<'_>, task: &Task) {
-        let details = StatusDetails::agent(TaskState::TaskRunning, Reason::Reconciliation, MESSAGE);
+    fn send_notice(&self, turn: &mut Turn<'_>, task: &Task, message: &str, healthy: Option<bool>) {
+        let details = StatusDetails::agent(TaskState::TaskRunning, Reason::Reconciliation, message);
         let mut status =
             build_task_status(&self.agent_id, &self.config, &self.networks, task, details, turn.now);
-        status.healthy = Some(false);
+        status.healthy = healthy;
         self.send_update(turn, &task.key, status, TaskState::TaskRunning);
     }
 }

@@ -292,3 +292,60 @@ fn readiness_ends_after_consecutive_failures_and_never_kills() {
     let expected = [failure, Some(""), None, None, None, failure, None, Some("")];
     assert_eq!(reported.each_ref().map(Option::as_deref), expected);
 }
+
+fn add_readiness_check(info: &mut v1::TaskInfo) {
+    info.check = Some(v1::CheckInfo {
+        http: Some(v1::check_info::Http { port: Some(80), path: None }),
+        delay_seconds: Some(1.0),
+        interval_seconds: Some(1.0),
+        ..Default::default()
+    });
+    set_setup(info, r#"{"check_failures": 1}"#);
+}
+
+#[test]
+fn a_stalled_journal_hides_neither_the_loss_of_readiness_nor_its_return() {
+    let respond_for_six_seconds = |rig: &mut Rig, code| {
+        rig.sent.clear();
+        for _ in 0..6 {
+            rig.wait(1_000);
+            let Probe { task, container_id, kind, .. } = rig.take_probes().remove(0);
+            rig.input(Input::Probed { task, container_id, kind, result: CheckResult::HttpStatus(code) });
+            rig.ping();
+        }
+    };
+
+    let mut rig = Rig::registered();
+    rig.run_with("t", 1, |run| add_readiness_check(run.task.as_mut().unwrap()));
+    rig.input(Input::Launched { task: key("t"), pid: 7 });
+    rig.acknowledge_all();
+    respond_for_six_seconds(&mut rig, 200);
+    rig.acknowledge_all();
+
+    rig.slow_disk = true;
+    for (code, is_ready) in [(503, false), (200, true)] {
+        respond_for_six_seconds(&mut rig, code);
+        let notices = rig.statuses();
+        assert_eq!(notices.len(), 1);
+        assert_eq!(notices[0].check_status.as_ref().map(task_setup::is_check_passing), Some(is_ready));
+        assert!(notices[0].uuid.is_none() && notices[0].healthy.is_none());
+    }
+}
+
+#[test]
+fn a_recovered_task_confirms_its_readiness_once() {
+    let is_reported = |state: &mut CheckState| {
+        state.record_result(ProbeKind::Check, &CheckResult::HttpStatus(200), 0).1.is_some()
+    };
+
+    let mut info = v1::TaskInfo::default();
+    add_readiness_check(&mut info);
+    let mut original = CheckState::new(&info, None);
+    assert!(is_reported(&mut original));
+
+    let mut latest = v1::TaskStatus::default();
+    original.add_to(&mut latest);
+    let mut recovered = CheckState::new(&info, Some(&latest));
+    assert!(is_reported(&mut recovered));
+    assert!(!is_reported(&mut recovered));
+}
