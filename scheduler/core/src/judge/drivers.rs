@@ -178,7 +178,9 @@ impl DriverRules {
             }
 
             for subject in report.waits.keys() {
-                let Some(wait) = round.evidence.find_lasting(report, subject) else { continue };
+                let Some(mut wait) = round.evidence.find_lasting(report, subject) else { continue };
+                wait.cause = round.evidence.refine_cause(&run.agent, subject, wait.cause);
+
                 let Some(blame) = self.assign_blame(round, panel, name, run, subject, wait) else { continue };
                 let complaint = Complaint { name, run, subject, wait, blame };
                 let action = self.choose_action(round, &complaint, &service_waits);
@@ -239,7 +241,9 @@ impl DriverRules {
             let waits = round.evidence.drivers.get(name).into_iter().flat_map(|report| &report.waits);
             let longest = waits.max_by_key(|(_, wait)| wait.waited_ms);
             let subject = longest.map(|(subject, _)| subject.clone());
-            let cause = longest.map_or(Cause::Link, |(_, wait)| wait.cause);
+            let cause = longest.map_or(Cause::Link, |(subject, wait)| {
+                round.evidence.refine_cause(&run.agent, subject, wait.cause)
+            });
             let finding = Finding::StalledDriver { driver: name.clone(), agent: run.agent, subject };
             round
                 .verdicts

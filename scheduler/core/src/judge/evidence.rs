@@ -112,6 +112,22 @@ impl Evidence {
         (!is_excused && (is_long || mutant!("judge-short-waits-count"))).then_some(*wait)
     }
 
+    /// Returns the cause of a wait of a driver on `agent`. A driver cannot tell closed ports from a broken link, but
+    /// its agent's probes can. They test only two peers, so closed ports on both stand for the others.
+    pub(super) fn refine_cause(&self, agent: &AgentId, subject: &Subject, reported: Cause) -> Cause {
+        let is_peer = |subject: &Subject| matches!(subject, Subject::Agent(_));
+        let Some(report) = self.agents.get(agent) else { return reported };
+        if reported != Cause::Link || !is_peer(subject) {
+            return reported;
+        }
+
+        let is_closed = |peer: &Subject| {
+            is_peer(peer) && self.find_lasting(report, peer).is_some_and(|wait| wait.cause == Cause::Port)
+        };
+        let closed_peers = report.waits.keys().filter(|peer| is_closed(peer)).count();
+        if is_closed(subject) || closed_peers > 1 { Cause::Port } else { reported }
+    }
+
     /// Returns whether the agent has just reported that it reaches the subject.
     pub(super) fn reaches(&self, now_ms: u64, agent: &AgentId, subject: &Subject) -> bool {
         let report = self.agents.get(agent);
@@ -196,4 +212,36 @@ pub(super) fn to_subject(agent: &AgentId) -> Subject {
 pub(super) fn to_agent(subject: &Subject) -> Option<AgentId> {
     let Subject::Agent(id) = subject else { return None };
     Some(AgentId::from(id.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_probes_of_closed_ports_explain_only_a_broken_link_to_a_peer() {
+        let home = AgentId::from("a0");
+        let peer = |id: &str| Subject::Agent(id.to_owned());
+
+        for (second_cause, watched_ms, subject, reported, expected) in [
+            (Cause::Link, MIN_WATCH_MS, peer("a1"), Cause::Link, Cause::Port),
+            (Cause::Link, MIN_WATCH_MS, peer("a2"), Cause::Link, Cause::Link),
+            (Cause::Port, MIN_WATCH_MS, peer("a3"), Cause::Link, Cause::Port),
+            (Cause::Port, MIN_WATCH_MS - 1, peer("a1"), Cause::Link, Cause::Link),
+            (Cause::Port, MIN_WATCH_MS, peer("a1"), Cause::Disk, Cause::Disk),
+            (Cause::Port, MIN_WATCH_MS, Subject::Leader, Cause::Link, Cause::Link),
+        ] {
+            let waits = vec![
+                peer("a1").to_wait(Cause::Port, MIN_WAIT_MS),
+                peer("a2").to_wait(second_cause, MIN_WAIT_MS),
+            ];
+            let observation = Observation { waits, ..Default::default() };
+            let mut evidence = Evidence::default();
+            for now_ms in [0, watched_ms] {
+                evidence.record(now_ms, Observer::Agent(home.clone()), &observation);
+            }
+
+            assert_eq!(evidence.refine_cause(&home, &subject, reported), expected, "{subject:?}");
+        }
+    }
 }
