@@ -292,3 +292,11 @@ fn stored_dismissals_are_read() {
     let envelope = decode_envelope(Bytes::from_static(entry)).unwrap();
     assert_eq!(envelope.operation, Some(Operation::DismissFailures(expected)));
 }
+
+#[test]
+fn a_stored_first_generation_is_read() {
+    let record = include_bytes!("../../../../../tests/fixtures/first-generation-1/driver-record");
+
+    let driver: DriverRecord = prost::Message::decode(record.as_slice()).unwrap();
+    assert_eq!(driver, DriverRecord { generation: 4, first_generation: Some(3), ..Default::default() });
+}
