@@ -88,7 +88,7 @@ impl HangRule {
             }
 
             renewal.host_works_since_ms = Some(works_since_ms);
-            if now_ms >= works_since_ms + CONFIRMATION_MS {
+            if now_ms >= works_since_ms + CONFIRMATION_MS && !mutant!("judge-keeps-silent-driver") {
                 self.replaced_ms.insert(name.clone(), now_ms);
                 round.orders.push(Order::ReplaceHungDriver(name.clone()));
             }

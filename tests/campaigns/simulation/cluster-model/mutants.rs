@@ -51,6 +51,7 @@ const JUDGE_MUTANTS: &[Mutant] = &[
     judge_mutant("judge-short-waits-count", "a pause of two seconds moves roles"),
     judge_mutant("judge-leader-stays", "a leader that no agent reaches keeps leading"),
     judge_mutant("judge-keeps-impaired-driver", "a driver that reaches no executor stays"),
+    judge_mutant("judge-keeps-silent-driver", "a paused driver keeps its whole lease"),
     judge_mutant("judge-never-tries", "a driver that cannot reach its sink stays"),
     judge_mutant("judge-tries-every-host", "a sink that is down moves its driver again and again"),
     judge_mutant("judge-moves-anywhere", "a driver moves although no host is better"),

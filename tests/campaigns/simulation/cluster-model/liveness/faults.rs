@@ -1,6 +1,7 @@
 //! The scenarios of the liveness mode, and what their faults break.
 
 use crate::event_queue::{MS, Micros, SECOND};
+use crate::workloads::drivers::{declares_fencing, exclusive_lease_ms};
 
 /// A fault of one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +35,8 @@ pub(super) enum Scenario {
     SinkDownForLoneHost,
     /// The driver renews its lease, but neither works nor reports a wait.
     WedgedDriver,
+    /// A fenced driver that renews often is stopped while its host works.
+    PausedDriver,
 }
 
 pub(super) const HOST_FAULTS: [HostFault; 7] = [
@@ -46,12 +49,12 @@ pub(super) const HOST_FAULTS: [HostFault; 7] = [
     HostFault::CutFromSink,
 ];
 
-/// Pairs have the most variants, so they are listed twice.
+/// Pairs have the most variants, so they are listed twice. Pursuits also get the seeds that do not suit a pause.
 const OTHER_SCENARIOS: [Scenario; 12] = [
     Scenario::Pair,
     Scenario::Pair,
     Scenario::Pursuit,
-    Scenario::Pursuit,
+    Scenario::PausedDriver,
     Scenario::LeaderCutOff,
     Scenario::MostDisksHung,
     Scenario::FlappingDisk,
@@ -62,15 +65,19 @@ const OTHER_SCENARIOS: [Scenario; 12] = [
     Scenario::WedgedDriver,
 ];
 
-/// This many consecutive seeds run every scenario. It is prime, so that each meets every kind of driver.
+/// This many consecutive seeds try every scenario. It is prime, so that each meets every kind of driver.
 pub const LIVENESS_SCENARIOS: u64 = (HOST_FAULTS.len() + OTHER_SCENARIOS.len()) as u64;
 
 impl Scenario {
     pub(super) fn of_seed(seed: u64) -> Self {
         let index = (seed % LIVENESS_SCENARIOS) as usize;
+        let is_replaced_early = declares_fencing(seed) && exclusive_lease_ms(seed).is_none();
         match HOST_FAULTS.get(index) {
             Some(fault) => Self::Single(*fault),
-            None => OTHER_SCENARIOS[index - HOST_FAULTS.len()],
+            None => match OTHER_SCENARIOS[index - HOST_FAULTS.len()] {
+                Self::PausedDriver if !is_replaced_early => Self::Pursuit,
+                scenario => scenario,
+            },
         }
     }
 

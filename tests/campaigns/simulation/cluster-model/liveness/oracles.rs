@@ -14,6 +14,8 @@ use crate::world::World;
 /// For each fault, the longest pause of the driver's writes and the time until a verdict names the cause.
 const MAX_GAP: Micros = 10 * SECOND;
 const MAX_TIME_TO_NAME: Micros = 15 * SECOND;
+/// A paused driver must have a successor by then, which is before its lease ends.
+const MAX_TIME_TO_REPLACE: Micros = 9 * SECOND;
 /// The time after which an isolated agent must be unreachable.
 const MAX_TIME_TO_GIVE_UP: Micros = 35 * SECOND;
 /// By then, the probation outlasts the good periods of a flapping disk.
@@ -71,7 +73,11 @@ impl Oracles {
         let max_gap = (MAX_GAP + 2 * self.exclusive_lease) * faults.hosts.len().max(1) as u64;
         let is_promised = matches!(
             scenario,
-            Scenario::Single(_) | Scenario::Pair | Scenario::Pursuit | Scenario::LeaderCutOff
+            Scenario::Single(_)
+                | Scenario::Pair
+                | Scenario::Pursuit
+                | Scenario::LeaderCutOff
+                | Scenario::PausedDriver
         );
         if is_promised && world.now - self.written_at > max_gap {
             return Err(format!("the driver has not written for {} s", max_gap / SECOND));
@@ -108,8 +114,9 @@ impl Oracles {
             self.is_cause_named |= names_cause;
         }
 
-        // A leader that gives way takes its verdicts along.
-        let needs_verdict = !matches!(scenario, Scenario::DiskPauses | Scenario::LeaderCutOff);
+        // A leader that gives way takes its verdicts along. A paused driver is replaced without one.
+        let needs_verdict =
+            !matches!(scenario, Scenario::DiskPauses | Scenario::LeaderCutOff | Scenario::PausedDriver);
         if needs_verdict && !self.is_cause_named && world.now - faults.since > MAX_TIME_TO_NAME {
             return Err(format!("no verdict names the cause: {verdicts:?}"));
         }
@@ -152,12 +159,20 @@ impl Oracles {
             | Scenario::AllDisksSlow
             | Scenario::SinkDownForLoneHost
             | Scenario::WedgedDriver => 0,
-            Scenario::Single(_) | Scenario::LeaderCutOff | Scenario::FlappingDisk | Scenario::SinkDown => 1,
+            Scenario::Single(_)
+            | Scenario::LeaderCutOff
+            | Scenario::FlappingDisk
+            | Scenario::SinkDown
+            | Scenario::PausedDriver => 1,
             Scenario::Pair | Scenario::Pursuit | Scenario::MostDisksHung => 2,
         };
         let moves = world.checks.generation - self.first_generation;
         if moves > max_moves {
             return Err(format!("the driver has moved {moves} times"));
+        }
+        if scenario == Scenario::PausedDriver && moves == 0 && world.now - faults.since >= MAX_TIME_TO_REPLACE
+        {
+            return Err("the paused driver has not been replaced".to_owned());
         }
 
         // The agent's own timeout may be shorter than the lease.

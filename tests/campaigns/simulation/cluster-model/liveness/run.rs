@@ -76,6 +76,10 @@ impl LivenessRun {
                 self.add_random_fault(home);
                 self.add_random_fault(other);
             }
+            Scenario::PausedDriver => {
+                let until = self.world.now + self.world.settings.fault_ms * MS;
+                self.world.drivers.last_mut().ok_or("no driver runs")?.paused_until = until;
+            }
             Scenario::LeaderCutOff => {
                 let leader = self.world.serving_node().ok_or("no master leads")?;
                 for agent in 0..agents {

@@ -111,7 +111,7 @@ impl Sensors {
             self.agents.entry(host).or_default().poll(world, faults, host)?;
         }
         for number in 0..world.drivers.len() {
-            if world.drivers[number].alive {
+            if world.drivers[number].alive && world.drivers[number].paused_until <= world.now {
                 self.drivers.entry(number).or_default().poll(world, faults, number);
             }
         }
@@ -180,8 +180,9 @@ impl DriverSensor {
             ..self.waits.observe(world.now, results)
         };
 
+        let renews_often = Scenario::of_seed(world.report.seed) == Scenario::PausedDriver;
         if let Some(node) = world.reachable_leader(number)
-            && (had_waits || !self.observation.waits.is_empty())
+            && (renews_often || had_waits || !self.observation.waits.is_empty())
         {
             let driver = &world.drivers[number];
             let token = Some(driver.token.clone());

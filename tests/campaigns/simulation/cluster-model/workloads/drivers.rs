@@ -58,7 +58,7 @@ fn deletes_registers(seed: u64) -> bool {
 
 /// Returns whether this seed's driver asks to be replaced on suspicion. It renews too rarely to prevent that, so every
 /// fault of its agent races it against a successor. The exclusive ones among these must keep their lease.
-fn declares_fencing(seed: u64) -> bool {
+pub(crate) fn declares_fencing(seed: u64) -> bool {
     matches!(seed % 12, 2 | 4 | 7 | 9)
 }
 

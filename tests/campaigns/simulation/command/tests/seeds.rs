@@ -139,6 +139,16 @@ fn work_continues_while_faults_stay_in_place() {
 }
 
 #[test]
+fn a_paused_driver_is_replaced_in_the_first_seed_that_has_one() {
+    let settings = Settings::short().with_liveness();
+    let outcome = sim::campaign(&Plan::exactly(67, 1), &settings, &|_| {});
+    if let Some(violation) = outcome.violations.first() {
+        panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
+    }
+    assert!(outcome.reports[0].generations > 1);
+}
+
+#[test]
 fn tenants_share_a_full_cluster_in_every_seed() {
     let settings = Settings::minutes(1).with_sharing();
     let outcome =
