@@ -61,7 +61,7 @@ pub(super) const NEXMARK_KEYS: KeyGroup = KeyGroup {
     includes: &[],
 };
 
-/// Generates numbered records (`source/generator.rs`) or NEXMark events (`source/nexmark.rs`).
+/// Generates numbered records or NEXMark events (`source/generator/`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Generator {
     /// Per partition.
