@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
+use schemars::{Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::RESOURCE_ROUTES;
@@ -55,66 +56,86 @@ pub(super) const ROUTES: &[Route] = &[
     },
 ];
 
+/// The parts of the document that are added to its base.
+#[derive(Serialize, Deserialize)]
+struct Description {
+    info: Map<String, Value>,
+    /// The operations by path and method.
+    paths: BTreeMap<String, Map<String, Value>>,
+    /// By kind and name.
+    components: BTreeMap<String, Map<String, Value>>,
+    #[serde(flatten)]
+    other: Map<String, Value>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Operation {
+    operation_id: &'static str,
+    summary: &'static str,
+    tags: [&'static str; 1],
+    parameters: Vec<Value>,
+    /// Empty for a route that needs no credentials.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    security: Option<Vec<Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request_body: Option<Value>,
+    responses: BTreeMap<u16, Value>,
+}
+
 pub(super) fn generate() -> Value {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let mut generator = settings.with(|it| it.definitions_path = SCHEMAS_PATH.into()).into_generator();
-    let mut document: Value = serde_json::from_str(BASE).unwrap_or_default();
-    document["info"]["version"] = env!("CARGO_PKG_VERSION").into();
+    let mut document: Description = serde_json::from_str(BASE).expect("a test reads the embedded base");
+    document.info.insert("version".to_owned(), env!("CARGO_PKG_VERSION").into());
 
     for route in RESOURCE_ROUTES.iter().copied().flatten().chain(ROUTES) {
-        document["paths"][route.path][route.method.to_lowercase()] = describe(route, &mut generator);
+        let operations = document.paths.entry(route.path.to_owned()).or_default();
+        operations.insert(route.method.to_lowercase(), json!(describe(route, &mut generator)));
     }
 
-    let schemas = &mut document["components"]["schemas"];
-    for (name, schema) in generator.take_definitions(true) {
-        schemas[name] = schema;
-    }
+    let schemas = document.components.entry("schemas".to_owned()).or_default();
+    schemas.extend(generator.take_definitions(true));
     for (name, text) in
         [("JobFile", tepui_jobs::job_file::SCHEMA), ("StreamFile", tepui_streaming::job::SCHEMA)]
     {
         let mut schema: Map<String, Value> = serde_json::from_str(text).unwrap_or_default();
         schema.remove("$schema");
         schema.remove("$id");
-        schemas[name] = schema.into();
+        schemas.insert(name.to_owned(), schema.into());
     }
-    document
+    json!(document)
 }
 
-fn describe(route: &Route, generator: &mut SchemaGenerator) -> Value {
+fn describe(route: &Route, generator: &mut SchemaGenerator) -> Operation {
     let is_open = ROUTES.iter().any(|open| open.id == route.id);
     let tag = if is_open { "description" } else { route.path.split('/').nth(3).unwrap_or_default() };
-    let mut operation = json!({"operationId": route.id, "summary": route.summary, "tags": [tag]});
-    operation["parameters"] = list_parameters(route).into();
-    if is_open {
-        operation["security"] = json!([]);
-    }
 
     let content = match route.body {
         BodyKind::None => None,
         BodyKind::JobFile => Some(describe_file("JobFile", JOB_EXAMPLE)),
         BodyKind::StreamFile => Some(describe_file("StreamFile", STREAM_EXAMPLE)),
-        BodyKind::Json(schema) => Some(to_content(schema(generator).to_value())),
+        BodyKind::Json(schema) => Some(json!({JSON: {"schema": schema(generator)}})),
     };
-    if let Some(content) = content {
-        operation["requestBody"] = json!({"required": true, "content": content});
-    }
 
-    let responses = &mut operation["responses"];
-    for (status, meaning) in route.responses {
-        let response = &mut responses[status.to_string()];
-        *response = describe_response(meaning, (route.response)(generator).to_value());
-        if *status == 201 {
-            response["headers"]["Location"] = describe_header("The path of the object.");
-        }
+    let mut responses = BTreeMap::new();
+    for &(status, meaning) in route.responses {
+        responses.insert(status, describe_response(status, meaning, (route.response)(generator)));
     }
     for (status, meaning) in list_errors(route, is_open) {
-        let response = &mut responses[status.to_string()];
-        *response = describe_response(meaning.trim_end(), schema_of::<ErrorResponse>(generator).to_value());
-        if matches!(status, 429 | 503) {
-            response["headers"]["Retry-After"] = describe_header("The seconds to wait before a retry.");
-        }
+        let schema = schema_of::<ErrorResponse>(generator);
+        responses.insert(status, describe_response(status, meaning.trim_end(), schema));
     }
-    operation
+
+    Operation {
+        operation_id: route.id,
+        summary: route.summary,
+        tags: [tag],
+        parameters: list_parameters(route),
+        security: is_open.then(Vec::new),
+        request_body: content.map(|content| json!({"required": true, "content": content})),
+        responses,
+    }
 }
 
 fn list_parameters(route: &Route) -> Vec<Value> {
@@ -190,21 +211,22 @@ fn list_errors(route: &Route, is_open: bool) -> BTreeMap<u16, String> {
 }
 
 fn describe_file(schema: &str, example: &str) -> Value {
-    let mut content = to_content(json!({"$ref": format!("#{SCHEMAS_PATH}/{schema}")}));
-    content[JSON]["example"] = serde_json::from_str(example).unwrap_or_default();
-    content[TOML]["example"] = tepui_job_file::json::to_toml(example).unwrap_or_default().into();
-    content[TOML]["schema"] = json!({"type": "string", "description": "The same keys in TOML."});
-    content
+    let as_json: Value = serde_json::from_str(example).unwrap_or_default();
+    let as_toml = tepui_job_file::json::to_toml(example).unwrap_or_default();
+    json!({
+        JSON: {"schema": {"$ref": format!("#{SCHEMAS_PATH}/{schema}")}, "example": as_json},
+        TOML: {"schema": {"type": "string", "description": "The same keys in TOML."}, "example": as_toml},
+    })
 }
 
-fn describe_response(description: &str, schema: Value) -> Value {
-    json!({"description": description, "content": to_content(schema)})
-}
+fn describe_response(status: u16, description: &str, schema: Schema) -> Value {
+    let content = json!({JSON: {"schema": schema}});
+    let (header, meaning) = match status {
+        201 => ("Location", "The path of the object."),
+        429 | 503 => ("Retry-After", "The seconds to wait before a retry."),
+        _ => return json!({"description": description, "content": content}),
+    };
 
-fn describe_header(description: &str) -> Value {
-    json!({"description": description, "schema": {"type": "string"}})
-}
-
-fn to_content(schema: Value) -> Value {
-    json!({JSON: {"schema": schema}})
+    let headers = json!({header: {"description": meaning, "schema": {"type": "string"}}});
+    json!({"description": description, "content": content, "headers": headers})
 }
