@@ -291,3 +291,23 @@ async fn warnings_that_cannot_be_read_are_reported() {
     let output = tepui(master.address(), &["drivers"]).await;
     assert!(output.stdout.contains("its warnings could not be read"), "{}", output.stderr);
 }
+
+#[tokio::test]
+async fn a_failed_lookup_of_a_stall_does_not_hide_the_stream() {
+    let master = master().await;
+    master.on_tepui(|call, _| {
+        if call.state_get.as_ref().is_some_and(|get| get.key() == "waiting") {
+            return Err((400, "refused".to_owned()));
+        }
+
+        let command = serde_json::json!({"environment": {"variables": [{"name": "TEPUI_JOB", "value": ""}]}});
+        let driver =
+            serde_json::json!({"spec": {"name": "etl", "command": command}, "state": "DRIVER_RUNNING"});
+        let response =
+            serde_json::json!({"type": "GET_DRIVERS", "get_drivers": {"drivers": [driver]}, "state_get": {}});
+        Ok(serde_json::from_value(response).unwrap())
+    });
+
+    let output = tepui(master.address(), &["stream", "status", "etl"]).await;
+    assert!(output.status.success() && output.stdout.contains("its status is incomplete"), "{output:?}");
+}

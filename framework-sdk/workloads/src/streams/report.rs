@@ -45,7 +45,11 @@ pub async fn fetch_stream(client: &Client, driver: &Driver) -> Result<StreamRepo
     let mut warning = None;
     let status = warn_if_unreadable(read_register(client, &name, REGISTER_KEY).await, &mut warning)?;
     let mut summary = StreamSummary::new(&status, unix_time_ms());
-    let waits_for = warn_if_unreadable(Box::pin(fetch_stall(client, driver)).await, &mut warning)?;
+
+    // A leader that is too busy for its view must not end the waits for a healthy stream.
+    let stall = Box::pin(fetch_stall(client, driver)).await;
+    let waits_for =
+        warn_if_unreadable(stall.map_err(|error| error.with_kind(ErrorKind::Other)), &mut warning)?;
     let receivers = warn_if_unreadable(fetch_receivers(client, &name, driver).await, &mut warning)?;
     summary.warning = summary.warning.or(warning);
 

@@ -10,7 +10,6 @@
 //! uploads    local files and their places in a sandbox
 //! script     splitting a SQL file into statements
 //! settings   validation of settings and storage locations
-//! job        the JobManager's record, and requests to it
 //! manage     status, scale, savepoint and stop
 //! ```
 
