@@ -3,11 +3,13 @@
 //! None of these shows until a failover or a lost disk, so the leader collects a report from every master.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tepui_std_ext::sync::lock;
@@ -15,6 +17,7 @@ use tepui_std_ext::sync::lock;
 use super::Monitor;
 use super::object::Subject;
 use super::problem::{self, Cause, Problem};
+use crate::node::Node;
 use crate::replication::peer_reports::SETUP_QUERY;
 
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,38 +73,40 @@ impl SetupReport {
     }
 }
 
-/// Publishes this master's report. The leader also collects those of the others.
 pub(super) async fn poll_reports(monitor: &Monitor) {
-    loop {
-        let own = SetupReport::of(monitor);
-        monitor
-            .node
-            .applied_state
-            .reports
-            .setup
-            .store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
-        let mut reports = SetupReports::from([(monitor.node.info.node_id, own)]);
+    let published = &monitor.node.applied_state.reports.setup;
+    let read_own = || Some(SetupReport::of(monitor));
+    exchange_reports(&monitor.node, SETUP_QUERY, read_own, published, &monitor.setups).await;
+}
 
-        let is_leader = monitor.node.role.borrow().is_leader();
-        for (node_id, (peer, _)) in monitor.node.replica.status().members {
-            if !is_leader || node_id == monitor.node.info.node_id {
+/// Publishes this master's report. The leader also collects those of the others.
+pub(super) async fn exchange_reports<T: Clone + Serialize + DeserializeOwned>(
+    node: &Node,
+    query: &'static [u8],
+    read_own: impl Fn() -> Option<T>,
+    published: &ArcSwap<Vec<u8>>,
+    collected: &Mutex<BTreeMap<u64, T>>,
+) {
+    loop {
+        let own = read_own();
+        published.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+        let mut reports = BTreeMap::from_iter(own.map(|report| (node.info.node_id, report)));
+
+        let is_leader = node.role.borrow().is_leader();
+        for (node_id, (peer, _)) in node.replica.status().members {
+            if !is_leader || node_id == node.info.node_id {
                 continue;
             }
 
-            let query = monitor.node.replica.query_peer(
-                node_id,
-                peer,
-                Bytes::from_static(SETUP_QUERY),
-                QUERY_TIMEOUT,
-            );
-            let report = match query.await {
+            let response = node.replica.query_peer(node_id, peer, Bytes::from_static(query), QUERY_TIMEOUT);
+            let report = match response.await {
                 Some(response) => serde_json::from_slice(&response).ok(),
-                None => lock(&monitor.setups).get(&node_id).cloned(),
+                None => lock(collected).get(&node_id).cloned(),
             };
             reports.extend(report.map(|report| (node_id, report)));
         }
 
-        *lock(&monitor.setups) = reports;
+        *lock(collected) = reports;
         tokio::time::sleep(QUERY_INTERVAL).await;
     }
 }

@@ -2,22 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Object;
 use tepui_scheduler_core::registry::{SecurityState, TokenKind, TokenRecord};
-use tepui_std_ext::sync::lock;
 use tepui_tls::CertificateInfo;
 
 use crate::monitor::Monitor;
+use crate::monitor::master_setup::exchange_reports;
 use crate::monitor::object::{Right, Subject, shorten};
 use crate::replication::peer_reports::CERTIFICATE_QUERY;
 
-const QUERY_INTERVAL: Duration = Duration::from_secs(10);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The register in which a stream reports the [`Validity`] of its certificates, by section of its file.
 const CERTIFICATES_KEY: &str = "certificates";
 const STREAM_SECTIONS: [&str; 4] = ["source", "source.registry", "sink", "sink.registry"];
@@ -178,36 +174,7 @@ fn describe_token(token: &TokenRecord) -> Expiry {
 
 /// Publishes the validity of this master's certificate. The leader also collects those of the others.
 pub(in crate::monitor) async fn poll_certificates(monitor: &Monitor) {
-    loop {
-        let own = monitor.node.security.operator_certificate().as_deref().map(Validity::from);
-        monitor
-            .node
-            .applied_state
-            .reports
-            .certificate
-            .store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
-        let mut validities = BTreeMap::from_iter(own.map(|validity| (monitor.node.info.node_id, validity)));
-
-        let is_leader = monitor.node.role.borrow().is_leader();
-        for (node_id, (peer, _)) in monitor.node.replica.status().members {
-            if !is_leader || node_id == monitor.node.info.node_id {
-                continue;
-            }
-
-            let query = monitor.node.replica.query_peer(
-                node_id,
-                peer,
-                Bytes::from_static(CERTIFICATE_QUERY),
-                QUERY_TIMEOUT,
-            );
-            let validity = match query.await {
-                Some(response) => serde_json::from_slice(&response).ok(),
-                None => lock(&monitor.certificates).get(&node_id).copied(),
-            };
-            validities.extend(validity.map(|validity| (node_id, validity)));
-        }
-
-        *lock(&monitor.certificates) = validities;
-        tokio::time::sleep(QUERY_INTERVAL).await;
-    }
+    let published = &monitor.node.applied_state.reports.certificate;
+    let read_own = || monitor.node.security.operator_certificate().as_deref().map(Validity::from);
+    exchange_reports(&monitor.node, CERTIFICATE_QUERY, read_own, published, &monitor.certificates).await;
 }
