@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use tepui_proto::ids::validate_id;
 use tepui_proto::registers::{MAX_BATCH_BYTES, MAX_BATCH_WRITES};
 use tepui_proto::tepui::operator::call::{StateBatch, StateCas, StateDelete};
 use tepui_proto::wire::WireMessage;
 
+use super::calls::check_id;
 use super::{Rejection, RejectionKind};
 
 /// Maximum size of a register value, in bytes. Values are kept in every master's memory and in every snapshot.
@@ -17,8 +17,8 @@ pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 /// # Errors
 /// Names the invalid field. A value over the size limit is `TooLarge`.
 pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
-    check_name("state_cas.scope", call.scope.as_deref())?;
-    check_name("state_cas.key", call.key.as_deref())?;
+    check_id("state_cas.scope", call.scope.as_deref())?;
+    check_id("state_cas.key", call.key.as_deref())?;
     for (field, present) in [
         ("expected_version", call.expected_version.is_some()),
         ("generation", call.generation.is_some()),
@@ -45,8 +45,8 @@ pub fn validate_state_delete(call: &StateDelete) -> Result<(), Rejection> {
     if let Some(field) = call.missing() {
         return Err(Rejection::new(format!("'state_delete.{field}' is not set")));
     }
-    check_name("state_delete.scope", call.scope.as_deref())?;
-    check_name("state_delete.key", call.key.as_deref())
+    check_id("state_delete.scope", call.scope.as_deref())?;
+    check_id("state_delete.key", call.key.as_deref())
 }
 
 /// Validates a batch before it is proposed.
@@ -57,7 +57,7 @@ pub fn validate_state_batch(call: &StateBatch) -> Result<(), Rejection> {
     if let Some(field) = call.missing() {
         return Err(Rejection::new(format!("'state_batch.{field}' is not set")));
     }
-    check_name("state_batch.scope", call.scope.as_deref())?;
+    check_id("state_batch.scope", call.scope.as_deref())?;
 
     let sizes = call.writes.iter().map(|write| write.value().len());
     for (amount, unit, limit) in [
@@ -73,18 +73,12 @@ pub fn validate_state_batch(call: &StateBatch) -> Result<(), Rejection> {
 
     let mut keys = BTreeSet::new();
     for write in &call.writes {
-        check_name("state_batch.writes.key", write.key.as_deref())?;
+        check_id("state_batch.writes.key", write.key.as_deref())?;
         if !keys.insert(write.key()) {
             return Err(Rejection::new(format!("'state_batch.writes' has the key '{}' twice", write.key())));
         }
     }
     Ok(())
-}
-
-/// Validates a scope or a key, which follow the rules for IDs.
-fn check_name(field: &str, value: Option<&str>) -> Result<(), Rejection> {
-    let value = value.ok_or_else(|| Rejection::new(format!("'{field}' is not set")))?;
-    validate_id(value).map_err(|error| Rejection::new(format!("'{field}' is not valid: {error}")))
 }
 
 #[cfg(test)]
