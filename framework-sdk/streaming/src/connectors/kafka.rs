@@ -21,7 +21,7 @@ use tepui_tls::{install_crypto, is_certificate_error, normalize_pem};
 
 pub(crate) use self::client_certificate::ClientCertificate;
 pub use self::fetch::read_record_batches;
-pub(crate) use self::fetch::{FetchError, PartitionCursor};
+pub(crate) use self::fetch::{FetchError, PartitionCursor, build_fetch};
 use self::oauth::Token;
 pub use self::oauth::read_token_response;
 pub(crate) use self::runtime::ClientRuntime;

@@ -113,7 +113,8 @@ impl PartitionCursor {
     }
 
     async fn fetch(&mut self, kafka: &Kafka) -> Result<(), FetchError> {
-        let request = self.build_request();
+        let request =
+            build_fetch(&self.topic, [(&self.partition, &self.offset())], MAX_FETCH_BYTES, MAX_WAIT_MS);
         let leader = kafka_metadata(kafka).get_leader_connection(&self.topic, self.partition).await?;
         let mut response = leader.send_request(ApiKey::Fetch, 11, |body| request.encode_v11(body)).await?;
         let mut response = FetchResponse::decode_v11(&mut response)?;
@@ -136,25 +137,6 @@ impl PartitionCursor {
         };
         self.load(found.records.unwrap_or_default(), found.aborted_transactions);
         Ok(())
-    }
-
-    fn build_request(&self) -> FetchRequest {
-        let mut partition = FetchPartitionRequest::default();
-        partition.partition = self.partition;
-        partition.fetch_offset = i64::try_from(self.offset()).unwrap_or(i64::MAX);
-        partition.partition_max_bytes = MAX_FETCH_BYTES;
-
-        let mut topic = FetchTopicRequest::default();
-        topic.topic = self.topic.to_string();
-        topic.partitions.push(partition);
-
-        let mut request = FetchRequest::default();
-        request.isolation_level = READ_COMMITTED;
-        request.max_wait_ms = MAX_WAIT_MS;
-        request.min_bytes = 1;
-        request.max_bytes = MAX_FETCH_BYTES;
-        request.topics.push(topic);
-        request
     }
 
     /// Each response lists all aborted transactions that overlap it, also those that began earlier.
@@ -254,6 +236,32 @@ impl PartitionCursor {
         }
         bytes
     }
+}
+
+/// Builds a request for the committed messages of a topic, from an offset for each partition.
+pub(crate) fn build_fetch<'a>(
+    name: &str,
+    offsets: impl IntoIterator<Item = (&'a i32, &'a u64)>,
+    max_bytes: i32,
+    max_wait_ms: i32,
+) -> FetchRequest {
+    let mut topic = FetchTopicRequest::default();
+    topic.topic = name.to_owned();
+    for (&number, &offset) in offsets {
+        let mut partition = FetchPartitionRequest::default();
+        partition.partition = number;
+        partition.fetch_offset = i64::try_from(offset).unwrap_or(i64::MAX);
+        partition.partition_max_bytes = max_bytes;
+        topic.partitions.push(partition);
+    }
+
+    let mut request = FetchRequest::default();
+    request.isolation_level = READ_COMMITTED;
+    request.max_wait_ms = max_wait_ms;
+    request.min_bytes = 1;
+    request.max_bytes = max_bytes;
+    request.topics.push(topic);
+    request
 }
 
 /// Plans divide a partition by offsets, so a message that is out of order could be lost or repeated.

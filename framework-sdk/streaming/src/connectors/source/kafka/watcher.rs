@@ -14,10 +14,8 @@ use tracing::debug;
 
 use super::offsets::TopicOffsets;
 use super::start::Offsets;
-use crate::connectors::kafka::internal::{
-    ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest, kafka_metadata,
-};
-use crate::connectors::kafka::{Connection, KafkaFault};
+use crate::connectors::kafka::internal::{ApiKey, FetchResponse, kafka_metadata};
+use crate::connectors::kafka::{Connection, KafkaFault, build_fetch};
 use crate::connectors::source::Wakeup;
 use crate::language::job::KafkaTopic;
 
@@ -25,7 +23,6 @@ use crate::language::job::KafkaTopic;
 const MAX_WAIT_MS: i32 = 5000;
 /// The messages are discarded. Brokers return the first batch even if it is larger.
 const MAX_FETCH_BYTES: i32 = 1024;
-const READ_COMMITTED: i8 = 1;
 /// A broker that returns nothing at once, as it does to a client above its quota, is not asked more often.
 const MIN_EMPTY_FETCH_TIME: Duration = Duration::from_millis(200);
 /// After a failure, the driver polls for this time.
@@ -124,7 +121,7 @@ async fn group_by_leader(
 /// Waits for a message at any of `offsets`, whose partitions have one leader. Returns their last stable offsets.
 async fn fetch(kafka: &Kafka, topic: &str, offsets: &Offsets) -> Result<Offsets, KafkaFault> {
     let started = Instant::now();
-    let request = build_request(topic, offsets);
+    let request = build_fetch(topic, offsets, MAX_FETCH_BYTES, MAX_WAIT_MS);
     let partition = offsets.keys().next().copied().unwrap_or_default();
     let leader = kafka_metadata(kafka).get_leader_connection(topic, partition).await?;
     let mut response = leader.send_request(ApiKey::Fetch, 11, |body| request.encode_v11(body)).await?;
@@ -144,26 +141,6 @@ async fn fetch(kafka: &Kafka, topic: &str, offsets: &Offsets) -> Result<Offsets,
         sleep_until(started + MIN_EMPTY_FETCH_TIME).await;
     }
     Ok(stable)
-}
-
-fn build_request(name: &str, offsets: &Offsets) -> FetchRequest {
-    let mut topic = FetchTopicRequest::default();
-    topic.topic = name.to_owned();
-    for (&number, &offset) in offsets {
-        let mut partition = FetchPartitionRequest::default();
-        partition.partition = number;
-        partition.fetch_offset = i64::try_from(offset).unwrap_or(i64::MAX);
-        partition.partition_max_bytes = MAX_FETCH_BYTES;
-        topic.partitions.push(partition);
-    }
-
-    let mut request = FetchRequest::default();
-    request.isolation_level = READ_COMMITTED;
-    request.max_wait_ms = MAX_WAIT_MS;
-    request.min_bytes = 1;
-    request.max_bytes = MAX_FETCH_BYTES;
-    request.topics.push(topic);
-    request
 }
 
 fn has_advanced(stable: &Offsets, seen: &Offsets) -> bool {
