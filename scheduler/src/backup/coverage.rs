@@ -54,13 +54,13 @@ impl Coverage {
         for (name, driver) in &registry.drivers {
             let has_store = registry.register(name, tepui_checkpoints::REGISTER_KEY).is_some();
             match parse_for_stream(registry, driver, REGISTER_KEY) {
-Ok(Some(stream)) => coverage.add_stream(name, stream, has_store),
-Ok(None) => {}
-Err(_) => coverage.warnings.push(format!(
+                Ok(Some(stream)) => coverage.add_stream(name, stream, has_store),
+                Ok(None) => {}
+                Err(_) => coverage.warnings.push(format!(
                     "stream {name} may not resume from this backup, because the masters cannot read where its data \
                      is; use `tepui stream savepoint`"
-)),
-}
+                )),
+            }
         }
 
         let volumes =

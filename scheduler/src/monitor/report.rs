@@ -104,9 +104,6 @@ impl<'a> Report<'a> {
     }
 
     /// Returns a page of the timeline.
-    ///
-    /// # Errors
-    /// A message about an invalid parameter.
     pub(crate) fn events(&self, query: &EventQuery<'_>) -> Result<EventPage, EventQueryError> {
         lock(&self.monitor.history).query(query, &|subject| self.sees(subject))
     }

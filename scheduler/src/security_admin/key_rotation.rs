@@ -106,8 +106,8 @@ async fn exchange_with_all(node: &Node, ring: Option<&KeyRing>) -> Vec<String> {
 
     let exchanges = members.into_iter().map(|(id, (peer, _))| async move {
         let address = peer.api_addr;
-let error = client::send_keys(node.security.tls(), &address, ring).await.err()?;
-let reason = error.root_cause();
+        let error = client::send_keys(node.security.tls(), &address, ring).await.err()?;
+        let reason = error.root_cause();
         Some(format!(
             "cannot exchange keys with master {id} at {address} ({reason}); if it is lost, run `tepui raft remove {id}`"
         ))

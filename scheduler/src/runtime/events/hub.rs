@@ -338,7 +338,7 @@ impl EventHub {
         chunks.finish()
     }
 
-    /// Returns the keys of a snapshot: all except that the number of tasks is capped.
+    /// Returns the keys of a snapshot: all objects, except that the number of tasks is capped.
     fn keys(&self, view: &ReadView) -> Vec<Change> {
         let registry = &view.registry;
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();
