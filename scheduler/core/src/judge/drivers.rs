@@ -57,7 +57,8 @@ struct Progress {
 struct MoveHistory {
     pause: GrowingPause,
     episodes: BTreeMap<FaultScope, Episode>,
-    last_move: Option<Move>,
+    /// The moves of the last [`AVOID_HOSTS_MS`], oldest first. The pause limits their number.
+    moves: Vec<Move>,
 }
 
 /// One fault, as it follows a driver from host to host.
@@ -72,6 +73,7 @@ struct Episode {
 struct Move {
     at_ms: u64,
     verdict: Verdict,
+    left_host: Option<String>,
     avoided_hosts: BTreeSet<String>,
 }
 
@@ -145,7 +147,7 @@ impl DriverRules {
     }
 
     pub(super) fn avoided_hosts(&self, name: &str) -> Option<&BTreeSet<String>> {
-        Some(&self.histories.get(name)?.last_move.as_ref()?.avoided_hosts)
+        Some(&self.histories.get(name)?.moves.last()?.avoided_hosts)
     }
 
     pub(super) fn judge(&mut self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
@@ -192,14 +194,8 @@ impl DriverRules {
             }
         }
 
-        let moves = self.histories.values().filter_map(|history| history.last_move.as_ref());
-        for moved in moves.filter(|moved| round.now_ms < moved.at_ms + SHOW_MOVE_MS) {
-            round.verdicts.entry(moved.verdict.finding.clone()).or_insert_with(|| moved.verdict.clone());
-
-            // With a broken witness, the examination of the old host takes longer than the move.
-            if let Finding::ImpairedDriver { agent, .. } = &moved.verdict.finding {
-                panel.add_suspect(round.now_ms, Lead::Driver, agent);
-            }
+        for history in self.histories.values() {
+            history.follow_up(round, panel);
         }
     }
 
@@ -224,8 +220,8 @@ impl DriverRules {
                 }
                 now_ms < episode.seen_ms + scope.calm_ms()
             });
-            history.last_move.take_if(|moved| now_ms >= moved.at_ms + AVOID_HOSTS_MS);
-            cluster.has_driver(name) && (history.last_move.is_some() || !history.episodes.is_empty())
+            history.moves.retain(|moved| now_ms < moved.at_ms + AVOID_HOSTS_MS);
+            cluster.has_driver(name) && (!history.moves.is_empty() || !history.episodes.is_empty())
         });
     }
 
@@ -337,13 +333,9 @@ impl DriverRules {
             return Action::Postponed;
         }
 
-        let tried_hosts = history.list_tried_hosts();
-        let has_better_host = round.cluster.has_room(name, |agent| {
-            let host = round.cluster.host_of(agent);
-            host != own_host
-                && host.is_some_and(|host| !tried_hosts.contains(host))
-                && !round.is_impaired(agent)
-        });
+        let mut tried_hosts = history.list_tried_hosts();
+        tried_hosts.extend(own_host.map(str::to_owned));
+        let has_better_host = has_room_outside(round, name, &tried_hosts);
         if has_better_host || mutant!("judge-moves-anywhere") { Action::Moved } else { Action::NoBetterHost }
     }
 
@@ -362,19 +354,42 @@ impl DriverRules {
 
         let history = self.histories.entry(name.to_owned()).or_default();
         history.pause.start(round.now_ms, FIRST_MOVE_PAUSE_MS);
-        let host = round.cluster.host_of(&run.agent).map(str::to_owned);
-        history.episodes.entry(scope).or_default().tried_hosts.extend(host);
+        let left_host = round.cluster.host_of(&run.agent).map(str::to_owned);
+        history.episodes.entry(scope).or_default().tried_hosts.extend(left_host.clone());
 
         let finding = complaint.to_finding();
         let verdict =
             Verdict { finding, cause: wait.cause, waited_ms: wait.waited_ms, action: Action::Moved };
-        history.last_move =
-            Some(Move { at_ms: round.now_ms, verdict, avoided_hosts: history.list_tried_hosts() });
+        let avoided_hosts = history.choose_avoided_hosts(round, name);
+        history.moves.push(Move { at_ms: round.now_ms, verdict, left_host, avoided_hosts });
         round.orders.push(Order::MoveDriver { name: name.to_owned(), subject: subject.clone() });
     }
 }
 
 impl MoveHistory {
+    /// Shows the verdict of the latest move, and keeps the hosts that the driver has just left under examination.
+    fn follow_up(&self, round: &mut Round<'_, impl Cluster>, panel: &mut Panel) {
+        let now_ms = round.now_ms;
+        let is_recent = |moved: &&Move| now_ms < moved.at_ms + SHOW_MOVE_MS;
+        if let Some(moved) = self.moves.last().filter(is_recent) {
+            round.verdicts.entry(moved.verdict.finding.clone()).or_insert_with(|| moved.verdict.clone());
+        }
+
+        // With a broken witness, the examination of an old host takes longer than a move, or two.
+        for moved in self.moves.iter().filter(is_recent) {
+            if let Finding::ImpairedDriver { agent, .. } = &moved.verdict.finding {
+                panel.add_suspect(now_ms, Lead::Driver, agent);
+            }
+        }
+    }
+
+    /// Returns the hosts of the current faults, and those of earlier ones if that leaves room for the driver.
+    fn choose_avoided_hosts(&self, round: &Round<'_, impl Cluster>, name: &str) -> BTreeSet<String> {
+        let mut hosts = self.list_tried_hosts();
+        hosts.extend(self.moves.iter().filter_map(|moved| moved.left_host.clone()));
+        if has_room_outside(round, name, &hosts) { hosts } else { self.list_tried_hosts() }
+    }
+
     fn list_tried_hosts(&self) -> BTreeSet<String> {
         self.episodes.values().flat_map(|episode| &episode.tried_hosts).cloned().collect()
     }
@@ -404,6 +419,13 @@ impl Complaint<'_> {
             Blame::Unknown | Blame::Elsewhere => Finding::BrokenPath { driver, agent, subject },
         }
     }
+}
+
+/// Returns whether a driver fits on an agent that is neither impaired nor on one of these hosts.
+fn has_room_outside(round: &Round<'_, impl Cluster>, name: &str, hosts: &BTreeSet<String>) -> bool {
+    round.cluster.has_room(name, |agent| {
+        round.cluster.host_of(agent).is_some_and(|host| !hosts.contains(host)) && !round.is_impaired(agent)
+    })
 }
 
 /// Returns whether a driver's wait is for the network to another machine, whose agent passes its own probes.
