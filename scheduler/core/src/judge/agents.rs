@@ -271,12 +271,13 @@ fn has_symptom(round: &Round<'_, impl Cluster>, agent: &AgentId, isolation: &Iso
 }
 
 fn has_broken_paths(round: &Round<'_, impl Cluster>, agent: &AgentId) -> bool {
+    // An unreachable agent gets no new peers to probe, so the loss of one of its two must not clear it.
     if let Some(report) = round.evidence.agents.get(agent)
-        && report.list_awaited_agents().filter(|peer| round.cluster.is_connected(peer)).count() > 1
+        && report.list_awaited_agents().count() > 1
+        && report.list_awaited_agents().any(|peer| round.cluster.is_connected(&peer))
     {
         return true;
     }
 
-    let subject = to_subject(agent);
-    round.evidence.agents.values().filter(|report| report.waits.contains_key(&subject)).count() > 1
+    round.evidence.count_waiting_for(agent) > 1
 }

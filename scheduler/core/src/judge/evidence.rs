@@ -146,6 +146,19 @@ impl Evidence {
         self.agents.get(observer).is_some_and(|report| report.waits.contains_key(&to_subject(peer)))
     }
 
+    /// Counts the agents that wait for `peer`.
+    pub(super) fn count_waiting_for(&self, peer: &AgentId) -> usize {
+        let subject = to_subject(peer);
+        self.agents.values().filter(|report| report.waits.contains_key(&subject)).count()
+    }
+
+    /// Returns whether another agent has a wait that a fault of `agent` does not explain.
+    pub(super) fn has_fault_besides(&self, agent: &AgentId) -> bool {
+        let explained = to_subject(agent);
+        let others = self.agents.iter().filter(|(observer, _)| *observer != agent);
+        others.flat_map(|(_, report)| report.waits.keys()).any(|subject| *subject != explained)
+    }
+
     /// Returns the agent's longest recent wait for its disk, or 0.
     pub(super) fn disk_peak_ms(&self, agent: &AgentId) -> u64 {
         self.slow_disks.get(agent).map_or(0, |peak| peak.waited_ms)

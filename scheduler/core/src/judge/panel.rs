@@ -153,6 +153,13 @@ impl Panel {
     }
 
     fn seat_focus(&mut self, round: &Round<'_, impl Cluster>, suspects: &BTreeSet<AgentId>) {
+        if self.focus.as_ref().is_some_and(|seat| self.needs_focus(round, &seat.agent)) {
+            return;
+        }
+        if let Some(agent) = suspects.iter().find(|id| self.needs_focus(round, id)) {
+            self.focus = Some(Seat { agent: agent.clone(), since_ms: round.now_ms });
+            return;
+        }
         if self.focus.as_ref().is_some_and(|seat| self.keeps_focus(round, seat, suspects)) {
             return;
         }
@@ -163,6 +170,19 @@ impl Panel {
         // If only witnesses are suspects, any third agent completes the triangle.
         let next = next.or_else(|| self.choose_agent(round, suspects));
         self.focus = next.map(|agent| Seat { agent, since_ms: round.now_ms });
+    }
+
+    /// Returns whether only the witnesses can see an isolated agent's fault, and it cannot wait for its turn: the
+    /// examination of another broken host would outlast its probation.
+    fn needs_focus(&self, round: &Round<'_, impl Cluster>, agent: &AgentId) -> bool {
+        if !round.is_isolated(agent) || self.is_witness(agent) {
+            return false;
+        }
+
+        let report = round.evidence.agents.get(agent);
+        let reports_fault =
+            report.is_some_and(|report| report.is_blocked() || report.list_awaited_agents().count() > 1);
+        !reports_fault && round.evidence.has_fault_besides(agent)
     }
 
     fn keeps_focus(
