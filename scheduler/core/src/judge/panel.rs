@@ -38,6 +38,8 @@ pub(super) struct Panel {
     witnesses: Vec<Seat>,
     focus: Option<Seat>,
     last_seated: Option<AgentId>,
+    /// The last witness that lost its seat because others did not reach it.
+    unreached: Option<AgentId>,
     /// The last request to each agent, and its time.
     requests: BTreeMap<AgentId, (BTreeSet<AgentId>, u64)>,
 }
@@ -115,6 +117,10 @@ impl Panel {
 
     fn seat_witnesses(&mut self, round: &Round<'_, impl Cluster>, suspects: &BTreeSet<AgentId>) {
         let seated: Vec<AgentId> = self.witnesses.iter().map(|seat| seat.agent.clone()).collect();
+        if let Some(index) = self.witnesses.iter().position(|seat| self.is_unreached(round, seat, suspects)) {
+            self.unreached = Some(self.witnesses.remove(index).agent);
+        }
+
         self.witnesses.retain(|seat| {
             let term_ms = match round.evidence.agents.get(&seat.agent) {
                 None => FIRST_REPORT_MS,
@@ -131,6 +137,26 @@ impl Panel {
         }
     }
 
+    /// Returns whether a witness's own ports seem closed, which prevents every verdict on the paths of others. A
+    /// suspect keeps its seat, in which it gets a verdict itself.
+    fn is_unreached(
+        &self,
+        round: &Round<'_, impl Cluster>,
+        seat: &Seat,
+        suspects: &BTreeSet<AgentId>,
+    ) -> bool {
+        let evidence = round.evidence;
+        let is_one_way = |other: &Seat| {
+            evidence.waits_for_agent(&other.agent, &seat.agent)
+                && !evidence.waits_for_agent(&seat.agent, &other.agent)
+        };
+
+        round.now_ms - seat.since_ms >= EXAMINATION_MS
+            && !suspects.contains(&seat.agent)
+            && self.witnesses.iter().any(is_one_way)
+            && evidence.count_waiting_for(&seat.agent) > 1
+    }
+
     /// Returns the next agent in turn that is no witness. Prefers one that is unrelated to the waits and to the others.
     fn choose_agent(
         &mut self,
@@ -142,7 +168,8 @@ impl Panel {
             let is_blocked = round.evidence.agents.get(*id).is_some_and(|report| report.is_blocked());
             let is_near_witness = self.witnesses.iter().any(|seat| round.share_host(&seat.agent, id));
             let is_near_suspect = suspects.iter().any(|suspect| round.share_host(suspect, id));
-            [is_silent, is_blocked, is_near_witness, is_near_suspect]
+            let is_unreached = self.unreached.as_ref() == Some(*id);
+            [is_silent, is_blocked, is_near_witness, is_unreached, is_near_suspect]
         };
 
         let candidates = round.cluster.list_agents_after(self.last_seated.as_ref()).take(MAX_CANDIDATES);
