@@ -18,6 +18,8 @@ mod masters;
 mod panel;
 mod pause;
 mod round;
+#[cfg(test)]
+mod tests;
 mod verdict;
 
 pub(crate) use cluster::{Cluster, DriverRun, Order};

@@ -149,6 +149,18 @@ fn a_paused_driver_is_replaced_in_the_first_seed_that_has_one() {
 }
 
 #[test]
+fn a_second_fault_does_not_hide_the_first() {
+    let settings = Settings::short().with_liveness();
+    for seed in [103, 387, 425, 770, 941] {
+        let outcome = sim::campaign(&Plan::exactly(seed, 1), &settings, &|_| {});
+        if let Some(violation) = outcome.violations.first() {
+            panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
+        }
+        assert!(outcome.reports[0].generations > 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn tenants_share_a_full_cluster_in_every_seed() {
     let settings = Settings::minutes(1).with_sharing();
     let outcome =
