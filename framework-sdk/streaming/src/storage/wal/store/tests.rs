@@ -145,7 +145,8 @@ fn a_copy_of_its_wal_does_not_make_another_disk_the_same_one() {
 fn wals_are_recovered_up_to_the_last_complete_block() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let (id, block) = (store.id().to_owned(), block::encode(None, b"a\nb").unwrap().0);
+    let id = store.id().to_owned();
+    let block = block::encode(None, b"a\nb").unwrap().0;
     let size = block.len() as u64;
     assert!(WalStore::open(dir.path(), Disk::VOLATILE).unwrap().is_none(), "one process at a time");
     store.append("x", 0, &block).unwrap();
