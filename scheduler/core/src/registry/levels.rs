@@ -22,7 +22,7 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 8   atomic batches of register writes; larger and retained scopes
 /// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
 /// 10  preemption; teams; policies and usage of roles; silent agents; containers of drivers; child drivers
-/// 11  resumable drivers are never evicted; volumes and WALs hold a retirement; rotation of the sealing key
+/// 11  resumable drivers are never evicted; volumes and WALs hold a retirement; rotation of the sealing key; webhooks
 /// ```
 pub const FEATURE_LEVEL: u32 = 11;
 
@@ -146,7 +146,9 @@ impl Operation {
             | Operation::MarkSilent(_)
             | Operation::QueueRequest(_)
             | Operation::RemoveDriver(_) => SHARING_LEVEL,
-            Operation::DismissFailures(_) => DURABILITY_LEVEL,
+            Operation::DismissFailures(_) | Operation::SetWebhook(_) | Operation::UpdateWebhook(_) => {
+                DURABILITY_LEVEL
+            }
             Operation::RaiseLevel(_) => 1,
             Operation::Bootstrap(_) => BOOTSTRAP_LEVEL,
             Operation::ReplaceDriver(_) => REPLACE_LEVEL,

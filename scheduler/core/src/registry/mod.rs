@@ -27,6 +27,7 @@ mod tables;
 mod task_row;
 mod tombstones;
 mod usage;
+mod webhooks;
 
 #[cfg(test)]
 mod tests;
@@ -66,3 +67,4 @@ pub use tables::{OperationKey, RegisterKey, Registry};
 pub use task_row::TaskRow;
 pub use tombstones::{MAX_TOMBSTONES, Tombstones};
 pub use usage::{MAX_IDLE_USAGE_ROLES, OTHER_ROLES, UsageRecord};
+pub use webhooks::*;

@@ -18,6 +18,7 @@ use super::supervision::{
     DismissFailures, KillDriver, LaunchDriver, ObserveDriver, QueueRequest, RemoveDriver, RenewLease,
     ReplaceDriver, StateBatch, StateCas, StateDelete, SubmitDriver,
 };
+use super::webhooks::{UpdateWebhook, WebhookRecord};
 
 use super::fleet::{
     ActivateAgent, DrainAgent, DrainedAgent, FastReregisterAgents, MarkGone, MarkSilent, PruneAgents,
@@ -47,7 +48,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 129, 130"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 129, 130, 140, 141"
     )]
     pub operation: Option<Operation>,
 }
@@ -156,6 +157,11 @@ pub enum Operation {
     /// Stores a secret, or deletes it if its sealed value is empty.
     #[prost(message, tag = "101")]
     SetSecret(SecretRecord),
+    /// Stores the settings of a webhook, or deletes it if its URL is empty.
+    #[prost(message, tag = "140")]
+    SetWebhook(WebhookRecord),
+    #[prost(message, tag = "141")]
+    UpdateWebhook(UpdateWebhook),
 }
 
 /// Starts a leadership: increments the epoch, regardless of the envelope's epoch.

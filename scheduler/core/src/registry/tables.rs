@@ -21,6 +21,7 @@ use super::security::SecurityState;
 use super::settings::QuotaRecord;
 use super::task_row::TaskRow;
 use super::usage::UsageRecord;
+use super::webhooks::WebhookRecord;
 use crate::ids::{AgentId, ExecutorId, ExecutorKey, FrameworkId, TaskId, TaskKey};
 
 /// Key of a framework state register.
@@ -100,6 +101,8 @@ pub struct Registry {
     pub route_claims: OrdMap<Arc<RouteClaim>, ()>,
     /// Certificate authorities, tokens, users, hosts and secrets. Bounded.
     pub security: SecurityState,
+    /// By name. Bounded.
+    pub webhooks: OrdMap<Arc<str>, Arc<WebhookRecord>>,
     /// Derived: the rows of `tasks` by agent. Holds rows instead of keys, because looking up each task would dominate
     /// the cost of an agent's re-registration.
     pub tasks_by_agent: OrdMap<AgentId, OrdMap<TaskKey, Arc<TaskRow>>>,

@@ -28,6 +28,7 @@ mod security;
 mod settings;
 pub(super) mod state_store;
 pub(super) mod tasks;
+mod webhooks;
 
 use std::sync::Arc;
 
@@ -132,6 +133,8 @@ impl ApplyContext<'_> {
             Operation::Operate(operate) => self.operate(operate),
             Operation::ChangeSecurity(change) => self.change_security(change),
             Operation::SetSecret(secret) => self.set_secret(secret),
+            Operation::SetWebhook(webhook) => self.set_webhook(webhook),
+            Operation::UpdateWebhook(update) => self.update_webhook(update),
             Operation::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
             Operation::RaiseLevel(raise) => self.raise_level(raise),
             Operation::ConsistencyCheck(_) => {

@@ -35,6 +35,7 @@ use crate::registry::settings::{QuotaRecord, WeightRecord};
 use crate::registry::tables::{RegisterKey, Registry};
 use crate::registry::task_row::TaskRow;
 use crate::registry::usage::UsageRecord;
+use crate::registry::webhooks::WebhookRecord;
 
 const MAGIC: &[u8; 8] = b"TEPUIREG";
 const TRAILER: u8 = 0;
@@ -134,6 +135,7 @@ pub(in crate::registry) mod kind {
     pub(in crate::registry) const USER: u8 = 71;
     pub(in crate::registry) const HOST: u8 = 72;
     pub(in crate::registry) const SECRET: u8 = 73;
+    pub(in crate::registry) const WEBHOOK: u8 = 140;
 }
 
 /// Encodes an envelope as a log entry.
@@ -218,6 +220,7 @@ impl Registry {
         writer.write_records(kind::USER, self.security.users.values())?;
         writer.write_records(kind::HOST, self.security.hosts.values())?;
         writer.write_records(kind::SECRET, self.security.secrets.values())?;
+        writer.write_records(kind::WEBHOOK, self.webhooks.values())?;
 
         let hash = StateHash::compute(self).digest();
         let state_hash_version = STATE_HASH_VERSION;
@@ -399,6 +402,10 @@ impl Registry {
             kind::USAGE => {
                 let record = UsageRecord::decode(body)?;
                 self.usage.insert(Arc::from(record.role.as_str()), Arc::new(record));
+            }
+            kind::WEBHOOK => {
+                let record = WebhookRecord::decode(body)?;
+                self.webhooks.insert(Arc::from(record.name.as_str()), Arc::new(record));
             }
             kind::EXECUTOR => {
                 let record = ExecutorRecord::decode(body)?;

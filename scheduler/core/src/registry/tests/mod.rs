@@ -19,6 +19,7 @@ mod settings;
 mod state_store;
 mod tasks;
 mod usage;
+mod webhooks;
 
 use tepui_proto::tepui::agent_link::AgentTask;
 use tepui_proto::v1::{self, TaskState};

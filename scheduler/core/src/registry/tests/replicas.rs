@@ -204,7 +204,7 @@ fn conversions() -> impl Strategy<Value = Operation> {
 }
 
 fn security_operation() -> impl Strategy<Value = Operation> {
-    use crate::registry::{ChangeSecurity, SecretRecord, TokenRecord};
+    use crate::registry::{ChangeSecurity, Notice, SecretRecord, TokenRecord, UpdateWebhook, WebhookRecord};
     prop_oneof![
         (0_u64..3, name("t", 2), name("t", 2)).prop_map(|(expected_version, id, deleted)| {
             Operation::ChangeSecurity(ChangeSecurity {
@@ -216,6 +216,17 @@ fn security_operation() -> impl Strategy<Value = Operation> {
         }),
         (name("r", 2), name("s", 2), 0_usize..3).prop_map(|(role, name, bytes)| {
             Operation::SetSecret(SecretRecord { role, name, sealed_value: vec![1; bytes], updated_ms: 0 })
+        }),
+        (name("w", 2), 0_usize..3).prop_map(|(name, bytes)| {
+            Operation::SetWebhook(WebhookRecord { name, url: vec![1; bytes], ..Default::default() })
+        }),
+        (name("w", 2), name("n", 2), name("n", 2)).prop_map(|(name, id, deleted)| {
+            Operation::UpdateWebhook(UpdateWebhook {
+                name,
+                put_notices: vec![Notice { id, ..Default::default() }],
+                delete_notices: vec![deleted],
+                ..Default::default()
+            })
         }),
     ]
 }
