@@ -12,6 +12,7 @@ pub mod live;
 pub mod queue;
 pub mod roles;
 pub mod tasks;
+pub mod webhooks;
 pub mod workloads;
 
 pub use document::{Detail, Origin, Page, Quantities, Scalars, Stamped, Verbatim};

@@ -51,6 +51,10 @@ impl ScheduleStatus {
         self.error.as_deref()
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        self.overdue_at.is_some()
+    }
+
     pub(crate) fn write_metric(&self, text: &mut String, now_ms: u64) {
         const NAME: &str = "tepui_master_backup_age_seconds";
         text.push_str(&format!(

@@ -81,6 +81,8 @@ pub(crate) enum Route {
     Secrets,
     /// The delivery of secrets to agents.
     SecretRelease,
+    /// The management of webhooks.
+    Webhooks,
     /// The endpoints of services.
     Endpoints(DiscoveryFormat),
     /// The DNS zone, for agents.
@@ -114,6 +116,7 @@ impl Route {
             Route::Security(endpoint) => (!endpoint.is_open()).then_some(Realm::ReadWrite),
             Route::Operator
             | Route::Secrets
+            | Route::Webhooks
             | Route::Actions
             | Route::Gateway
             | Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket)
@@ -301,6 +304,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/streams", Tail::Any, Route::Gateway),
     ("tepui/v1/view", Tail::Any, Route::View),
     ("tepui/v1/wal-directory", Tail::None, Route::WalDirectory),
+    ("tepui/v1/webhooks", Tail::None, Route::Webhooks),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
     ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),

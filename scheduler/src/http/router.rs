@@ -21,7 +21,7 @@ use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{clock, forward, gzip, redirect, unknown};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
-use crate::http::{App, dashboard, doctor, gateway, metrics, probe};
+use crate::http::{App, dashboard, doctor, gateway, metrics, probe, webhooks};
 
 /// Returns the whole public API as one service.
 pub(crate) fn router(app: Arc<App>) -> Router {
@@ -160,6 +160,7 @@ async fn handle(
         Route::Security(endpoint) => Box::pin(access::management::handle(app, endpoint, request)).await,
         Route::Secrets => Box::pin(secrets::handle(app, request, caller)).await,
         Route::SecretRelease => Box::pin(secrets::release(app, request)).await,
+        Route::Webhooks => Box::pin(webhooks::handle(app, request, caller)).await,
         Route::AgentCheck => Box::pin(agent_link::check::handle(app, request)).await,
         Route::WalDirectory => agent_link::wal_directory::handle(app, &request),
         Route::Doctor => Box::pin(doctor::handle(app, request, caller)).await,

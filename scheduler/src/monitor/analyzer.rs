@@ -21,7 +21,7 @@ use super::jobs::{self, JobLists};
 use super::known_stalls::{self, KnownStalls};
 use super::limits::{self, LimitWatcher};
 use super::problem::{KINDS, Problem, Severity};
-use super::{Monitor, api_ports, backups, events, master_setup, masters, members};
+use super::{Monitor, api_ports, backups, events, master_setup, masters, members, notify};
 use crate::view::read_view::ReadView;
 
 const FILE_NAME: &str = "timeline.json";
@@ -174,6 +174,7 @@ impl Analyzer {
         found.extend(master_setup::check(monitor.node.info.node_id, &lock(&monitor.setups)));
         found.extend(masters::check_copies(monitor.node.checkpoints.list_missing()));
         found.extend(backups::check(&lock(&monitor.backups), started));
+        found.extend(notify::find_problems(monitor, registry));
         found.extend(detect::find_problems(inputs));
         found.extend(detect::dns::find_problems(registry, &monitor.node.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
@@ -227,6 +228,7 @@ impl Analyzer {
         if lock(&monitor.freshness).is_settled_leader() {
             KnownStalls::find(registry, view.local.as_deref()).publish(monitor);
         }
+        notify::publish(monitor, inputs, &self.tracker);
 
         self.view = view;
         self.status = status;
@@ -314,6 +316,11 @@ impl ProblemTracker {
         self.tracked
             .values()
             .any(|known| !known.is_open && known.problem.kind.delay_ms <= MAX_IMMINENT_DELAY_MS)
+    }
+
+    /// Returns the problems that have not lasted for their delay yet.
+    pub(super) fn iter_delayed(&self) -> impl Iterator<Item = &Problem> {
+        self.tracked.values().filter(|known| !known.is_open).map(|known| &known.problem)
     }
 
     pub(super) fn list_open(&self) -> Vec<Problem> {

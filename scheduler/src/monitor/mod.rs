@@ -5,8 +5,8 @@
 //!                                        ├─▶ analyzer ───┤             ├─▶ report, filtered for each viewer
 //!   job drivers, other masters' disks ───┘               └─▶ history ──┘
 //! ```
-//! Every master runs one, off the event loop and on immutable copies of the state. Only dismissals are replicated, and
-//! no decision depends on it.
+//! Every master runs one, off the event loop and on immutable copies of the state. Only dismissals and the notices of
+//! webhooks are replicated, and no decision depends on it.
 
 mod analyzer;
 mod api_ports;
@@ -24,6 +24,7 @@ mod limits;
 mod master_setup;
 mod masters;
 mod members;
+pub(crate) mod notify;
 mod object;
 mod problem;
 mod queue;
@@ -54,6 +55,7 @@ pub(crate) struct Monitor {
     node: Arc<Node>,
     pub(crate) clocks: Arc<ClockSkews>,
     pub(crate) backups: Arc<Mutex<ScheduleStatus>>,
+    pub(crate) notifier: notify::Notifier,
     /// The most severe first, and then the dismissed ones.
     problems: ArcSwap<Vec<problem::Problem>>,
     freshness: Mutex<freshness::Freshness>,
@@ -73,6 +75,7 @@ impl Monitor {
             node,
             clocks: Arc::default(),
             backups: Arc::default(),
+            notifier: notify::Notifier::default(),
             problems: ArcSwap::default(),
             freshness: Mutex::default(),
             history: Mutex::default(),

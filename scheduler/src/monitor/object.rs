@@ -151,6 +151,16 @@ impl Subject {
         self
     }
 
+    /// Returns the roles that it belongs to. The last permission is the narrowest: a task's follows its framework's.
+    pub(super) fn list_roles(&self) -> Vec<String> {
+        match self.permissions.last() {
+            Some(Permission { role: Some(role), .. }) if role.is_empty() => vec!["*".to_owned()],
+            Some(Permission { role: Some(role), .. }) => vec![role.clone()],
+            Some(Permission { roles, .. }) => roles.clone(),
+            None => Vec::new(),
+        }
+    }
+
     pub(super) fn is_public(&self) -> bool {
         self.permissions.is_empty()
     }

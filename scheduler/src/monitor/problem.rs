@@ -54,6 +54,7 @@ kinds! {
     BACKUP_FAILED: "backup_failed", Warning, 0, "a-backup-has-failed-or-is-incomplete";
     BACKUP_INCOMPLETE: "backup_incomplete", Warning, 0, "a-backup-has-failed-or-is-incomplete";
     BACKUP_LOCAL: "backup_local", Warning, 0, "a-backup-has-failed-or-is-incomplete";
+    WEBHOOK_FAILED: "webhook_failed", Warning, 10_000, "a-webhook-fails";
     AGENT_DUPLICATE: "agent_duplicate", Warning, 0, "two-agents-have-one-id";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
     VOLUME_UNCLAIMED: "volume_unclaimed", Warning, 0, "a-volume-is-missing-or-unclaimed";

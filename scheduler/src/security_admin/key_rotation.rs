@@ -2,7 +2,7 @@
 //!
 //! 1. Every master stores the new key.
 //! 2. One commit seals the CAs with it, which makes it the current key.
-//! 3. The secrets are sealed again, in batches.
+//! 3. The secrets are sealed again, in batches, and then the URLs of webhooks.
 //!
 //! Keys travel only over TLS and never through the log, so an old key and a new backup reveal nothing. A master that
 //! missed the first step, because it was joining or went back in time, asks the others to repeat it.
@@ -17,6 +17,7 @@ use tepui_scheduler_core::registry::{ChangeSecurity, DURABILITY_LEVEL, ResealedS
 use tepui_tls::{SealingKey, TlsError};
 
 use super::change::{commit, conflict, get_signer, internal, json, with_audit};
+use super::webhook_urls;
 use crate::node::Node;
 use crate::security::client;
 use crate::security::key_ring::{AddKeysError, KeyRing, secret_context};
@@ -52,6 +53,7 @@ pub(crate) async fn rotate(node: &Node, request: KeyRotation) -> Result<Response
     let ring = get_signer(node)?.key_ring;
     let plan = |state: &SecurityState| plan_resealing(state, &ring, &key).map_err(internal);
     if plan(&node.applied_state.latest().registry.security)?.is_none() {
+        webhook_urls::seal_all(node).await?;
         return Ok(json(&Vec::<String>::new()));
     }
 

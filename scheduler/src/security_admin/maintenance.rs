@@ -7,7 +7,7 @@ use tepui_scheduler_core::registry::SecurityMode;
 use tepui_tls::{JoinToken, Mode};
 
 use super::change::refresh;
-use super::{key_rotation, postdated, tokens, transitions};
+use super::{key_rotation, postdated, tokens, transitions, webhook_urls};
 use crate::node::Node;
 use crate::replication::role::Role;
 
@@ -50,6 +50,10 @@ pub(crate) async fn maintain(node: Arc<Node>) {
                     tracing::warn!(%error, "failed to reload --tls-cert; keeping the previous certificate");
                 }
                 node.stop.run_until_cancelled(Box::pin(postdated.expire(&node, is_serving))).await;
+                if is_serving && known.mode() != SecurityMode::Off {
+                    // The next tick retries.
+                    node.stop.run_until_cancelled(Box::pin(webhook_urls::seal_all(&node))).await;
+                }
             }
         }
     }

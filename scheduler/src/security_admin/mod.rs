@@ -6,6 +6,7 @@
 //! transitions  enable, strict, CA rotation           key_rotation   replaces the sealing key
 //! users        the rights of users and teams         handover       drivers change their owner
 //! separation   who shares a Unix user                postdated      tokens from a fast clock
+//! webhook_urls their sealing
 //! ```
 
 pub(crate) mod change;
@@ -20,3 +21,4 @@ mod tests;
 pub(crate) mod tokens;
 pub(crate) mod transitions;
 pub(crate) mod users;
+pub(crate) mod webhook_urls;

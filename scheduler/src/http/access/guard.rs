@@ -66,7 +66,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         | Route::DoctorServers
         | Route::Auth(AuthEndpoint::Review | AuthEndpoint::ArtifactToken) => Guard::Server,
         Route::Security(endpoint) if endpoint.is_open() => Guard::Server,
-        Route::Security(_) => Guard::Action(Action::ManageSecurity),
+        Route::Security(_) | Route::Webhooks => Guard::Action(Action::ManageSecurity),
         Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket) => Guard::Identity,
         Route::Scheduler
         | Route::SchedulerBatch

@@ -126,6 +126,7 @@ pub(crate) async fn copy_request(
         Route::TepuiOperator
             | Route::SchedulerBatch
             | Route::Secrets
+            | Route::Webhooks
             | Route::Security(_)
             | Route::Auth(AuthEndpoint::Ticket)
             | Route::Sandbox
