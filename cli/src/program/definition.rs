@@ -104,6 +104,8 @@ pub(crate) enum Command {
     Weights(commands::admin::roles::WeightsArgs),
     /// List, add or remove reservations of agents' resources.
     Reservations(commands::admin::reservations::ReservationsArgs),
+    /// Set, list, test or delete the webhooks to which the masters post problems.
+    Webhook(commands::admin::webhook::WebhookArgs),
     /// Print the output of a task, a driver or all tasks of a framework.
     Logs(commands::inspect::logs::LogsArgs),
     /// Run a command or a shell in the container of a running task.

@@ -106,6 +106,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Policy(args) => Box::pin(commands::admin::policy::run(args)).await,
         Command::Weights(args) => Box::pin(commands::admin::roles::run_weights(args)).await,
         Command::Reservations(args) => Box::pin(commands::admin::reservations::run(args)).await,
+        Command::Webhook(args) => Box::pin(commands::admin::webhook::run(args)).await,
         Command::Version(args) => Box::pin(commands::about::print_versions(args)).await,
         Command::Roles(args) => {
             Box::pin(commands::admin::roles::list(&args, commands::admin::roles::Listing::Roles)).await

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Run servers", &["master", "agent", "doctor", "config"]),
     (
         "Administer the cluster",
-        &["agents", "maintenance", "raft", "roles", "quota", "policy", "weights", "reservations"],
+        &["agents", "maintenance", "raft", "roles", "quota", "policy", "weights", "reservations", "webhook"],
     ),
     ("Control access", &["context", "auth", "token", "secret", "security", "ca"]),
     ("About this program", &["version", "completions", "man", "help"]),

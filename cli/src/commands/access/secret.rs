@@ -141,7 +141,7 @@ fn render(secrets: &[SecretInfo]) -> String {
     table.render()
 }
 
-fn read_value(file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_value(file: Option<&Path>) -> anyhow::Result<Vec<u8>> {
     let mut value = Vec::new();
     if let Some(path) = file {
         let read = File::open(path).and_then(|file| file.take(MAX_INPUT_BYTES).read_to_end(&mut value));

@@ -7,3 +7,4 @@ pub mod raft;
 pub(crate) mod reservations;
 pub(crate) mod roles;
 mod vacate;
+pub(crate) mod webhook;

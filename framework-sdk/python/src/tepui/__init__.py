@@ -28,6 +28,7 @@ from .scheduler import Scheduler
 from .sender import Sender
 from .streams import Stream, StreamStatus
 from .supervision import DriverStatus, SupervisedDriver
+from .webhooks import Webhooks, WebhookStatus
 
 __all__ = [
     "ApiError",
@@ -64,4 +65,6 @@ __all__ = [
     "Unavailable",
     "Update",
     "WaitTimeout",
+    "WebhookStatus",
+    "Webhooks",
 ]

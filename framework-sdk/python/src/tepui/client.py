@@ -21,6 +21,7 @@ from .registers import call_operator
 from .scheduler import Scheduler, framework_info
 from .streams import STREAMS, Stream, StreamStatus
 from .supervision import SupervisedDriver
+from .webhooks import Webhooks
 
 
 class Client:
@@ -65,6 +66,11 @@ class Client:
     def is_secure(self) -> bool:
         """Whether connections use TLS."""
         return self._transport.config.is_tls
+
+    @property
+    def webhooks(self) -> Webhooks:
+        """The webhooks to which the masters post problems."""
+        return Webhooks(self._transport)
 
     def run(
         self,
