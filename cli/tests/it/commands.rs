@@ -293,6 +293,26 @@ async fn warnings_that_cannot_be_read_are_reported() {
 }
 
 #[tokio::test]
+async fn corrupt_warnings_are_reported() {
+    let master = master().await;
+    master.on_tepui(|call, _| {
+        let driver = serde_json::json!({
+            "spec": {"name": "etl", "command": {}}, "state": "DRIVER_RUNNING", "task_id": {"value": "etl.g1"},
+            "registers": [{"key": "tepui.warnings"}],
+        });
+        let response = if call.state_get.is_some() {
+            serde_json::json!({"type": "STATE_GET", "state_get": {"version": 1, "value": "ew=="}})
+        } else {
+            serde_json::json!({"type": "GET_DRIVERS", "get_drivers": {"drivers": [driver]}})
+        };
+        Ok(serde_json::from_value(response).unwrap())
+    });
+
+    let output = tepui(master.address(), &["drivers"]).await;
+    assert!(output.stdout.contains("`tepui.warnings` cannot be decoded"), "{output:?}");
+}
+
+#[tokio::test]
 async fn a_failed_lookup_of_a_stall_does_not_hide_the_stream() {
     let master = master().await;
     master.on_tepui(|call, _| {

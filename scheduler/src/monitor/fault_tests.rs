@@ -240,10 +240,29 @@ fn every_kind_of_problem_has_an_alert() {
 }
 
 #[test]
+fn valid_cleared_and_outdated_warnings_are_not_unreadable() {
+    for (value, generation, expected) in
+        [("{", 2, "report_unreadable"), ("{", 1, ""), ("", 2, ""), (r#"{"messages": ["a"]}"#, 2, "")]
+    {
+        let mut registry = with_stream(DriverState::DriverRunning);
+        Arc::make_mut(&mut registry.drivers["s"]).generation = 2;
+        let key = RegisterKey { scope: "s".into(), key: "tepui.warnings".into() };
+        let record = RegisterRecord { value: value.into(), generation, ..Default::default() };
+        registry.registers.insert(key, Arc::new(record));
+
+        assert_eq!(summarize(&detect::find_problems(inputs(&registry, 0))), expected, "{value} {generation}");
+    }
+}
+
+#[test]
 fn an_unreadable_register_is_not_a_healthy_stream() {
     for (variable, key, expected, backup_warnings) in [
-        (JOB_VARIABLE, REGISTER_KEY, "stream_warning", 1),
-        (JOB_VARIABLE, WAITING_KEY, "stream_warning", 0),
+        (JOB_VARIABLE, REGISTER_KEY, "report_unreadable", 1),
+        (JOB_VARIABLE, WAITING_KEY, "report_unreadable", 0),
+        (JOB_VARIABLE, "receivers", "report_unreadable", 0),
+        (JOB_VARIABLE, "certificates", "report_unreadable", 0),
+        ("OF_ANOTHER_FRAMEWORK", "tepui.warnings", "report_unreadable", 0),
+        ("OF_ANOTHER_FRAMEWORK", "certificates", "", 0),
         ("OF_ANOTHER_FRAMEWORK", REGISTER_KEY, "", 0),
     ] {
         let mut registry = with_stream(DriverState::DriverRunning);

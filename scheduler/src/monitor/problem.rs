@@ -71,6 +71,7 @@ kinds! {
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
     STREAM_RESULT: "stream_result", Warning, 0, "a-streams-result-is-at-risk";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
+    REPORT_UNREADABLE: "report_unreadable", Warning, 0, "a-drivers-report-is-unreadable";
     LIMIT_NEAR: "limit_near", Warning, 0, "a-limit-is-near";
     CREDENTIAL_EXPIRING: "credential_expiring", Warning, 0, "a-credential-expires";
     ROUTE_REFUSED: "route_refused", Warning, 0, "a-route-is-not-served";

@@ -1,4 +1,5 @@
 //! Views of streaming jobs, from their registers. Parsing is lenient, because a register's content is up to its writer.
+//! `detect/reports.rs` reports those that do not decode.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,6 @@ use super::detect::verdicts::list_driver_waits;
 use super::events::LEADER_ELECTED;
 use super::history::History;
 use super::object::{abridge, shorten};
-use crate::view::registers::parse_for_stream;
 
 /// The columns of the two history registers.
 const HISTORY_COLUMNS: [&str; 7] = ["batch", "records", "ms", "commit_ms", "at", "generation", "delay_ms"];
@@ -51,13 +51,6 @@ fn read<T: DeserializeOwned + Default>(registry: &Registry, name: &str, key: &st
 
 pub(super) fn read_alarms(registry: &Registry, name: &str) -> StreamAlarms {
     read(registry, name, REGISTER_KEY)
-}
-
-/// Returns a stream's warning. Fails if a register that could report a problem is unreadable.
-pub(super) fn read_warning(registry: &Registry, driver: &DriverRecord) -> serde_json::Result<Option<String>> {
-    parse_for_stream::<StallNote>(registry, driver, WAITING_KEY)?;
-    let alarms = parse_for_stream::<StreamAlarms>(registry, driver, REGISTER_KEY)?;
-    Ok(alarms.and_then(|alarms| alarms.warning))
 }
 
 /// Returns the warning about a stream's WALs. Unlike its status, it is also updated during a stall.

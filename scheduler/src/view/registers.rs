@@ -24,6 +24,13 @@ pub(crate) fn is_status(key: &str) -> bool {
         || (key.starts_with("flink.run.") && key.ends_with(".checkpoints"))
 }
 
+/// Returns whether a driver was submitted with a streaming job.
+pub(crate) fn runs_stream(driver: &DriverRecord) -> bool {
+    let environment =
+        driver.spec.iter().flat_map(|spec| &spec.command).flat_map(|command| &command.environment);
+    environment.flat_map(|all| &all.variables).any(|variable| variable.name() == JOB_VARIABLE)
+}
+
 /// Parses a register of a stream. It counts as absent if it is empty, or if another framework uses its key.
 pub(crate) fn parse_for_stream<T: DeserializeOwned>(
     registry: &Registry,
@@ -31,12 +38,8 @@ pub(crate) fn parse_for_stream<T: DeserializeOwned>(
     key: &str,
 ) -> serde_json::Result<Option<T>> {
     let Some(record) = registry.register(driver.name(), key) else { return Ok(None) };
-    let environment =
-        driver.spec.iter().flat_map(|spec| &spec.command).flat_map(|command| &command.environment);
-    let mut names = environment.flat_map(|all| &all.variables).map(|variable| variable.name());
-
     match serde_json::from_slice(&record.value) {
-        Err(_) if record.value.is_empty() || !names.any(|name| name == JOB_VARIABLE) => Ok(None),
+        Err(_) if record.value.is_empty() || !runs_stream(driver) => Ok(None),
         parsed => parsed,
     }
 }

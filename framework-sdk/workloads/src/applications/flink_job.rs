@@ -130,7 +130,7 @@ struct Checkpoints {
 /// The JobManager of a Flink job that release 0.2.0 submitted exits with 0 when the job is canceled.
 pub async fn is_canceled(client: &Client, spec: &DriverSpec, run: &Attempt) -> bool {
     let header = drivers::read_json::<RecordHeader>(client, spec.name(), RECORD_KEY, run.generation());
-    engine_of(spec) == Some(FLINK) && header.await.is_some_and(|header| header.state == "CANCELED")
+    engine_of(spec) == Some(FLINK) && matches!(header.await, Some(Ok(header)) if header.state == "CANCELED")
 }
 
 impl JobRecord {

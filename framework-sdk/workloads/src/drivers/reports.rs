@@ -1,6 +1,7 @@
 //! What a driver reports in its registers: the cause of a failure, and warnings.
 //!
-//! Reports only add detail, so one that the user may not read, or that cannot be read now, is omitted.
+//! Reports only add detail, so one that the user may not read, or that cannot be read now, is omitted. Warnings
+//! that do not decode are a warning themselves.
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -42,7 +43,7 @@ pub async fn read_failure(client: &Client, spec: &DriverSpec, run: &Attempt) -> 
         let status =
             read_json::<StreamStatus>(client, spec.name(), stream_status::REGISTER_KEY, run.generation())
                 .await;
-        failure.error = status.and_then(|status| status.last_error).as_deref().map(abridge);
+        failure.error = status.and_then(|status| status.ok()?.last_error).as_deref().map(abridge);
     }
     Some(failure)
 }
@@ -58,9 +59,11 @@ pub fn find_warnings(driver: &Driver) -> Option<&Register> {
 pub async fn read_warnings(client: &Client, driver: &Driver) -> Option<Vec<String>> {
     let Some(register) = find_warnings(driver) else { return Some(Vec::new()) };
 
-    let warnings: WarningList =
-        read_json(client, driver.spec.as_ref()?.name(), WARNINGS_KEY, register.generation()).await?;
-    Some(warnings.messages.iter().take(MAX_WARNINGS).map(|text| abridge(text)).collect())
+    let name = driver.spec.as_ref()?.name();
+    Some(match read_json::<WarningList>(client, name, WARNINGS_KEY, register.generation()).await? {
+        Ok(warnings) => warnings.messages.iter().take(MAX_WARNINGS).map(|text| abridge(text)).collect(),
+        Err(error) => vec![abridge(&format!("its register `{WARNINGS_KEY}` cannot be decoded: {error}"))],
+    })
 }
 
 /// Reads a register of one generation. Returns the default if another one wrote it or the user may not read it, and
@@ -70,12 +73,12 @@ pub(crate) async fn read_json<T: DeserializeOwned + Default>(
     name: &str,
     key: &str,
     generation: u64,
-) -> Option<T> {
+) -> Option<serde_json::Result<T>> {
     match client.state_get(name, key).await {
-        Ok(register) if register.generation() == generation => {
-            Some(serde_json::from_slice(&register.value.unwrap_or_default()).unwrap_or_default())
+        Ok(register) if register.generation() == generation && !register.value().is_empty() => {
+            Some(serde_json::from_slice(register.value()))
         }
-        Ok(_) | Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Some(T::default()),
+        Ok(_) | Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Some(Ok(T::default())),
         Err(_) => None,
     }
 }

@@ -7,6 +7,7 @@ mod needs;
 pub(super) mod offers;
 mod placement;
 mod queue;
+mod reports;
 mod routes;
 mod runs;
 pub(super) mod secrets;
@@ -43,6 +44,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     let mut problems = agents::find_problems(inputs);
     problems.extend(verdicts::find_problems(inputs));
     problems.extend(routes::find_problems(inputs.registry));
+    problems.extend(reports::find_problems(inputs.registry));
     problems.extend(volumes::find_problems(inputs));
     problems.extend(workloads::find_problems(inputs));
     problems.extend(runs::find_problems(inputs));

@@ -202,18 +202,9 @@ impl Detector<'_> {
         let Some(streams::Stall { cause: stalled_on, mut reason, since_ms }) =
             streams::find_stall(registry, self.inputs.local, driver)
         else {
-            let (predicate, why, remedy) = match streams::read_warning(registry, driver) {
-                Ok(warning) => {
-                    ("is impaired", warning?, "Fix the cause. The stream keeps running meanwhile.")
-                }
-                Err(error) => (
-                    "has an unknown status",
-                    format!("the masters cannot read its report: {error}"),
-                    "Read its driver's log. If it runs a newer release, upgrade the masters.",
-                ),
-            };
-            let cause = Cause::new(&why, remedy, &command);
-            return Some(Problem::new(problem::STREAM_WARNING, subject, predicate, cause));
+            let warning = streams::read_alarms(registry, name).warning?;
+            let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
+            return Some(Problem::new(problem::STREAM_WARNING, subject, "is impaired", cause));
         };
 
         if stalled_on == StallCause::Sink

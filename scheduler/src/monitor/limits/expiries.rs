@@ -15,7 +15,7 @@ use crate::monitor::object::{Right, Subject, shorten};
 use crate::replication::peer_reports::CERTIFICATE_QUERY;
 
 /// The register in which a stream reports the [`Validity`] of its certificates, by section of its file.
-const CERTIFICATES_KEY: &str = "certificates";
+pub(in crate::monitor) const CERTIFICATES_KEY: &str = "certificates";
 const STREAM_SECTIONS: [&str; 4] = ["source", "source.registry", "sink", "sink.registry"];
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
@@ -25,6 +25,9 @@ const NOTICE_MS: u64 = 30 * DAY_MS;
 
 /// That of each master's `--tls-cert`, by node ID.
 pub(in crate::monitor) type CertificateValidities = BTreeMap<u64, Validity>;
+
+/// The value of [`CERTIFICATES_KEY`].
+pub(in crate::monitor) type StreamCertificates = BTreeMap<String, Validity>;
 
 /// The period in which a credential is valid, in Unix milliseconds.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -77,8 +80,8 @@ pub(super) fn list_stream_certificates(registry: &Registry) -> Vec<Expiry> {
         let Some(register) = register.filter(|register| register.generation == driver.generation) else {
             continue;
         };
-        let reported: BTreeMap<String, Validity> =
-            serde_json::from_slice(&register.value).unwrap_or_default();
+        // `detect/reports.rs` reports a value that does not decode.
+        let reported: StreamCertificates = serde_json::from_slice(&register.value).unwrap_or_default();
 
         for section in STREAM_SECTIONS {
             expiries.extend(reported.get(section).map(|validity| Expiry {

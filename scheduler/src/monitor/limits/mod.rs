@@ -15,5 +15,5 @@ mod tests;
 mod usage;
 mod watcher;
 
-pub(super) use expiries::{CertificateValidities, poll_certificates};
+pub(super) use expiries::{CERTIFICATES_KEY, CertificateValidities, StreamCertificates, poll_certificates};
 pub(super) use watcher::{LimitReport, LimitWatcher};
