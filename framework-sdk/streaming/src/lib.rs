@@ -38,7 +38,7 @@ pub use runtime::executor::executor_main;
 pub use runtime::program::{IntoRecords, Program};
 pub use runtime::{driver, executor, receiver, savepoint};
 pub use storage::state::StateError;
-pub use storage::{Disk, FileFault, FileRef, register};
+pub use storage::{Disk, FileFault, FileRef, register, tail};
 pub use tools::{backup_bucket, change, checkpoint, infer, local, submit, watermark};
 
 // Names from release 0.1.0.

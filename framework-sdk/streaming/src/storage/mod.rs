@@ -16,6 +16,7 @@
 //! dead_letters/      merging and expiry of dead letters
 //! wal/               the write-ahead logs of receivers
 //! job_key.rs         the secret that the job's processes share
+//! tail.rs            the sample of committed rows
 //! stall.rs           what the stream is waiting for
 //! probe.rs           named points between the durable steps of a batch, for crash tests
 //! problems.rs        what makes its result wrong or incomplete
@@ -41,6 +42,7 @@ pub mod register;
 pub(crate) mod shared_dirs;
 pub(crate) mod stall;
 pub(crate) mod state;
+pub mod tail;
 pub(crate) mod wal;
 
 pub(crate) use backends::StoredFile;

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use crate::connectors::parquet::ColumnBuffers;
 use crate::connectors::sink::files::rolling::SpoolBuffer;
+use crate::connectors::sink::sample::RowSampler;
 use crate::language::job::{Correction, Rules, SinkFormat};
 use crate::language::time::write_rfc3339_ms;
 use crate::language::value::number::split_digits;
@@ -19,6 +20,7 @@ pub(crate) struct EncodedRows {
     /// Used instead of both for rolled files.
     pub(crate) spool: SpoolBuffer,
     pub(crate) rows: u64,
+    pub(crate) sample: RowSampler,
     /// One for each CSV column.
     time_writers: Vec<TimeWriter>,
 }

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! format.rs    rows → bytes of a staged file
+//! sample.rs    the first rows of a staged file, for `stream tail`
 //! staged.rs    streaming, verified reads of staged files
 //! connector.rs the traits that a sink implements
 //! error.rs     transient and permanent publish errors, and retries
@@ -25,6 +26,7 @@ mod format;
 pub(crate) mod kafka;
 pub(crate) mod postgres;
 mod register;
+mod sample;
 mod staged;
 mod stdout;
 mod webhook;
@@ -34,3 +36,4 @@ pub(crate) use connector::{Publication, Publisher, SinkConnector, find_connector
 pub use error::Refused;
 pub(crate) use error::{PublishError, PublishRetry, SinkError};
 pub(crate) use format::{EncodedRows, rejection_reason, rejects_values};
+pub(crate) use sample::SampledRow;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use crate::storage::register::{OutputFile, Plan, Register, StateRefs};
 
 use super::task::SlotResult;
+use crate::connectors::sink::SampledRow;
 use crate::storage::position::Position;
 
 /// Slot results that do not match the plan. This indicates a bug or a faulty executor, never bad data.
@@ -22,9 +23,22 @@ pub(crate) struct BatchOutcome {
     pub(crate) state: StateRefs,
     /// Output of closed windows, in addition to that of the slots.
     pub(crate) closed_output: Vec<OutputFile>,
+    /// The first rows of each of those files.
+    pub(crate) closed_sample: Vec<SampledRow>,
     pub(crate) windows_closed: u64,
     pub(crate) bad_groups: u64,
     pub(crate) watermark_ms: Option<i64>,
+}
+
+impl BatchOutcome {
+    /// Takes the sampled rows, in the order of the output.
+    pub(crate) fn take_sample(&mut self) -> Vec<SampledRow> {
+        let mut results: Vec<_> = self.results.iter_mut().collect();
+        results.sort_by_key(|result| result.slot);
+
+        let of_slots = results.into_iter().flat_map(|result| std::mem::take(&mut result.output_sample));
+        of_slots.chain(std::mem::take(&mut self.closed_sample)).collect()
+    }
 }
 
 /// Checks that the results match `plan`: every slot exactly once, and every planned record accounted for.
@@ -180,6 +194,7 @@ mod tests {
             is_deduplicated: false,
             delta: None,
             output: None,
+            output_sample: Vec::new(),
             embedded_output: None,
         }
     }
@@ -190,6 +205,7 @@ mod tests {
             results,
             state,
             closed_output: Vec::new(),
+            closed_sample: Vec::new(),
             windows_closed: 3,
             bad_groups: 0,
             watermark_ms: Some(90),

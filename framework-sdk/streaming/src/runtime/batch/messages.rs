@@ -154,7 +154,10 @@ impl SlotRunner {
         };
 
         let start = progress.output.text.len();
+        let sampled = progress.output.sample.rows.len();
         self.sink.encode(&vec![Value::Null; self.job.output_columns().len()], &mut progress.output);
+        // It only carries the stamp, and is no row of the output.
+        progress.output.sample.rows.truncate(sampled);
         append_stamp(&mut progress.output, start, &stamp);
     }
 

@@ -244,6 +244,7 @@ impl SlotRunner {
             is_deduplicated: false,
             delta,
             output: output.file,
+            output_sample: progress.output.sample.rows,
             embedded_output: output.embedded,
         })
     }

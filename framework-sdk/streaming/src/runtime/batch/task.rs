@@ -8,6 +8,7 @@ use tepui_proto::stream_status::RecordSample;
 
 use super::local_times::{LocalHistory, LocalOutcome};
 use crate::connectors::registry::ChangeFindings;
+use crate::connectors::sink::SampledRow;
 use crate::connectors::source::format::AccessPoint;
 use crate::language::job::{Revisions, Rules};
 use crate::language::value::CutColumns;
@@ -155,6 +156,9 @@ pub(crate) struct SlotResult {
     pub(crate) delta: Option<FileRef>,
     /// Staged output, if the job does not aggregate.
     pub(crate) output: Option<OutputFile>,
+    /// The first rows of `output`. Empty from an older executor.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) output_sample: Vec<SampledRow>,
     /// The encrypted content of `output`, if no file has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) embedded_output: Option<String>,

@@ -134,6 +134,7 @@ impl Deduplication {
             result.delta = Some(state::write(self.disk, &self.state_dir, &name, groups)?);
         }
         result.output = self.sink.stage_encoded(self.batch, self.generation, result.slot, &kept.output)?;
+        result.output_sample = kept.output.sample.rows;
         result.filtered += duplicates.count();
         result.is_deduplicated = true;
         Ok(())

@@ -49,6 +49,7 @@ use self::watermark::JobTime;
 use super::details::DetailsWriter;
 use super::error::EngineError;
 use super::history::BatchHistory;
+use super::tail::TailBuffer;
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::{Publication, PublishRetry, Publisher, open_publisher};
 use crate::connectors::source::{SplitEnumerator, open_enumerator};
@@ -129,6 +130,7 @@ pub(crate) struct Engine<S, X, P> {
     dead_letters: DeadLetterKeeper,
     history: BatchHistory,
     details: DetailsWriter,
+    tail: TailBuffer,
     pacer: Pacer,
     /// `None` before this driver's first scan.
     last_scan: Option<ScanSummary>,
@@ -171,6 +173,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             dead_letters: DeadLetterKeeper::new(Instant::now()),
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
+            tail: TailBuffer::default(),
             pacer: Pacer::default(),
             last_scan: None,
             stalls,
@@ -181,6 +184,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             purge_check_at: Instant::now(),
             setup,
         }
+    }
+
+    /// Makes the engine record its samples of committed rows in `tail`.
+    pub(crate) fn set_tail(&mut self, tail: TailBuffer) {
+        self.tail = tail;
     }
 
     /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call

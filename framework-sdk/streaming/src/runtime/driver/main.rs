@@ -27,6 +27,7 @@ use super::masters_register::MastersRegister;
 use super::memory::{self, MemoryDecision};
 use super::observer::{observe_peers, observe_services};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
+use super::tail::TailBuffer;
 use crate::language::job::{Job, SinkCapability};
 use crate::runtime::environment::{self, DriverOptions};
 use crate::runtime::fail_point::FailPoint;
@@ -55,6 +56,7 @@ const EXIT_TERMINATED: u8 = 143;
 const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 /// The masters report a driver as stalled if it needs longer to recover and to scan its source.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const SAVE_TAIL_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
@@ -104,10 +106,29 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         Err(error) => warn!(%error, "failed to check whether the previous driver ran out of memory"),
     }
 
-    super::requests::spawn_server();
-    let code = Box::pin(run(&job, &environment, options)).await?;
+    let tail = TailBuffer::default();
+    super::requests::spawn_server(tail.clone());
+
+    // It outlives the selection, so that freeing a large state does not use up the time before SIGKILL.
+    let mut running = Box::pin(run(&job, &environment, options, tail.clone()));
+    let code = tokio::select! {
+        code = &mut running => code?,
+        () = wait_for_sigterm(), if !job.sink.has(SinkCapability::GracefulTermination) => EXIT_TERMINATED,
+    };
+
+    if code != EXIT_REPLACED
+        && let Err(error) = Box::pin(save_tail(&tail, &environment)).await
+    {
+        info!(%error, "the sample of rows was not saved");
+    }
     info!(code, "driver exiting");
     Ok(code)
+}
+
+async fn save_tail(tail: &TailBuffer, environment: &DriverEnvironment) -> anyhow::Result<()> {
+    let probe = FailPoint::from_env(environment.generation)?;
+    let store = MastersRegister::new(RegisterClient::from_environment(environment)?, probe);
+    Ok(tokio::time::timeout(SAVE_TAIL_TIMEOUT, Box::pin(tail.save(&store))).await??)
 }
 
 /// Spares each client of this driver and its executors the wait for a first master that has lost power.
@@ -125,6 +146,7 @@ pub(super) async fn run(
     job: &Job,
     environment: &DriverEnvironment,
     options: DriverOptions,
+    tail: TailBuffer,
 ) -> anyhow::Result<u8> {
     let probe = FailPoint::from_env(environment.generation)?;
     let may_have_moved = options.savepoint.is_some() && !job.checkpoint.is_in_cluster();
@@ -144,6 +166,7 @@ pub(super) async fn run(
         address: Some(address.clone()),
         options,
     });
+    engine.set_tail(tail);
 
     let stalls = engine.stalls();
     waits().record_step(Some(RECOVERY_TIMEOUT));
@@ -315,10 +338,16 @@ async fn run_with_executors(
     exit_code(result)
 }
 
-/// Completes on SIGTERM if the job's sink would see a repeated publication. Any other driver just dies.
+/// Completes on SIGTERM if the job's sink would see a repeated publication. Any other engine is just abandoned.
 async fn wait_for_termination(job: &Job) {
-    if job.sink.has(SinkCapability::GracefulTermination)
-        && let Ok(mut termination) = signal(SignalKind::terminate())
+    if job.sink.has(SinkCapability::GracefulTermination) {
+        return wait_for_sigterm().await;
+    }
+    std::future::pending().await
+}
+
+async fn wait_for_sigterm() {
+    if let Ok(mut termination) = signal(SignalKind::terminate())
         && termination.recv().await.is_some()
     {
         return;

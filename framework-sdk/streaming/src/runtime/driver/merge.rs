@@ -3,7 +3,7 @@
 
 use super::error::EngineError;
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::sink::{EncodedRows, rejection_reason};
+use crate::connectors::sink::{EncodedRows, SampledRow, rejection_reason};
 use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Value;
 use crate::operators::{Aggregator, BadGroup, GroupOutput};
@@ -45,17 +45,26 @@ impl Merger {
         }
 
         let watermark_ms = operators.watermark_after(self.steady_time_ms, self.watermark_ms);
-        let Emitted { files: closed_output, windows_closed, bad_groups } = match &operators.aggregator {
-            Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
-            None => {
-                shards.expire(watermark_ms);
-                Emitted::default()
-            }
-        };
+        let Emitted { files: closed_output, sample: closed_sample, windows_closed, bad_groups } =
+            match &operators.aggregator {
+                Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
+                None => {
+                    shards.expire(watermark_ms);
+                    Emitted::default()
+                }
+            };
 
         // The state is saved last, so that new bases omit the windows that have just closed.
         let state = shards.save(self.disk, self.batch, self.generation)?;
-        Ok(BatchOutcome { results, state, closed_output, windows_closed, bad_groups, watermark_ms })
+        Ok(BatchOutcome {
+            results,
+            state,
+            closed_output,
+            closed_sample,
+            windows_closed,
+            bad_groups,
+            watermark_ms,
+        })
     }
 
     /// Advances the watermark, and stages the rows that are due.
@@ -65,8 +74,13 @@ impl Merger {
         shards: &mut ShardedState,
         watermark_ms: Option<i64>,
     ) -> Result<Emitted, EngineError> {
-        let parts =
-            PartWriter { merger: self, rows: EncodedRows::default(), staged_bytes: 0, files: Vec::new() };
+        let parts = PartWriter {
+            merger: self,
+            rows: EncodedRows::default(),
+            staged_bytes: 0,
+            files: Vec::new(),
+            sample: Vec::new(),
+        };
         let computes_values = self.job.aggregate.as_ref().is_some_and(|all| all.computes_output());
         let checks_values =
             computes_values && matches!(self.job.sink.format, SinkFormat::Copy | SinkFormat::Lines);
@@ -91,7 +105,7 @@ impl Merger {
         let StagedOutput { mut parts, bad_groups, .. } = output;
         parts.stage()?;
         let bad_groups = bad_groups.publish(&self.job, self.batch, self.generation, self.disk)?;
-        Ok(Emitted { files: parts.files, windows_closed, bad_groups })
+        Ok(Emitted { files: parts.files, sample: parts.sample, windows_closed, bad_groups })
     }
 }
 
@@ -99,6 +113,7 @@ impl Merger {
 #[derive(Default)]
 struct Emitted {
     files: Vec<OutputFile>,
+    sample: Vec<SampledRow>,
     windows_closed: u64,
     bad_groups: u64,
 }
@@ -136,6 +151,7 @@ struct PartWriter<'a> {
     /// Before compression.
     staged_bytes: usize,
     files: Vec<OutputFile>,
+    sample: Vec<SampledRow>,
 }
 
 impl PartWriter<'_> {
@@ -153,6 +169,7 @@ impl PartWriter<'_> {
         let Merger { sink, batch, generation, .. } = self.merger;
         let part = self.files.len() as u32;
         self.files.extend(sink.stage_encoded(*batch, *generation, part, &self.rows)?);
+        self.sample.append(&mut self.rows.sample.rows);
         self.rows.text = std::mem::take(&mut self.rows).text;
         self.rows.text.clear();
         Ok(())

@@ -14,7 +14,8 @@
 //! resources.rs         the resources of drivers and executors
 //! memory.rs            relaunches a driver that ran out of memory with more
 //! history.rs           the history of recent batches
-//! requests.rs          savepoints and scaling for the dashboard
+//! requests.rs          savepoints and scaling for the dashboard, and reads of the tail
+//! tail.rs              the sample of committed rows, in memory
 //! error.rs             errors that stop the engine
 //! ```
 
@@ -37,6 +38,7 @@ pub(crate) mod pool;
 mod receivers;
 mod requests;
 mod resources;
+pub(crate) mod tail;
 #[cfg(test)]
 mod tests;
 

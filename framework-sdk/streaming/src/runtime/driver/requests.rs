@@ -1,7 +1,7 @@
 //! Request server: executes the dashboard's actions that need the job's files or its parser. The masters authorize and
-//! relay them.
+//! relay them. A read-only request is a [`TailQuery`].
 //!
-//! It has its own thread, because copying a savepoint blocks. A response is the JSON of a `Result<String, String>`.
+//! It has its own thread, because copying a savepoint blocks. An action returns a `Result<String, String>` as JSON.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,14 +15,18 @@ use tepui_sdk::state::RegisterClient;
 use tepui_sdk::tepui::operator::RelayedMessage;
 use tracing::{debug, warn};
 
+use super::tail::{TailBuffer, decode_saved};
 use crate::runtime::{environment, savepoint};
 use crate::storage::backends::cluster::ClusterAccess;
 use crate::storage::register::{REGISTER_KEY, StoreError, WAITING_KEY};
+use crate::storage::tail::{OutputTail, TAIL_KEY, TailQuery};
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long a savepoint waits for its batch's output to be published.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_CACHED_RESPONSES: usize = 8;
+/// Follows each read, so that any number of viewers takes little of the driver's CPU share.
+const READ_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Deserialize)]
 struct Request {
@@ -45,28 +49,29 @@ enum Command {
 }
 
 /// Serves requests until the process exits.
-pub(super) fn spawn_server() {
-    let run = || {
+pub(super) fn spawn_server(tail: TailBuffer) {
+    let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(Box::pin(serve()))
+        runtime.block_on(Box::pin(serve(&tail)))
     };
     let report =
-        |error: anyhow::Error| warn!(%error, "the dashboard cannot scale this job or take savepoints");
+        |error: anyhow::Error| warn!(%error, "this job cannot serve its tail, or actions of the dashboard");
     let thread = std::thread::Builder::new().name("requests".to_owned());
     if let Err(error) = thread.spawn(move || run().unwrap_or_else(report)) {
         report(error.into());
     }
 }
 
-async fn serve() -> anyhow::Result<()> {
+async fn serve(tail: &TailBuffer) -> anyhow::Result<()> {
     let driver = DriverEnvironment::from_env()?;
     let registers = RegisterClient::from_environment(&driver)?;
     let client = Client::new(driver.masters.clone())?.for_background_polls();
     let receiver = RequestReceiver::new(client, &driver.name, &driver.token);
     let mut cache = VecDeque::new();
+    let mut saved = None;
 
     loop {
-        let messages = match Box::pin(receiver.receive()).await {
+        let mut messages = match Box::pin(receiver.receive()).await {
             Ok(messages) => messages,
             Err(error) => {
                 debug!(%error, "failed to poll for requests");
@@ -75,14 +80,42 @@ async fn serve() -> anyhow::Result<()> {
             }
         };
 
+        // Actions go ahead of viewers.
+        messages.sort_by_key(RelayedMessage::read_only);
         for message in messages {
-            let result = Box::pin(execute_once(&message, &registers, &mut cache)).await;
-            let response = RelayedMessage { body: Some(serde_json::to_vec(&result)?.into()), ..message };
+            let is_read = message.read_only();
+            let body = if is_read {
+                serde_json::to_vec(&Box::pin(read_tail(&message, &registers, tail, &mut saved)).await)?
+            } else {
+                serde_json::to_vec(&Box::pin(execute_once(&message, &registers, &mut cache)).await)?
+            };
+
+            let response = RelayedMessage { body: Some(body.into()), ..message };
             if let Err(error) = Box::pin(receiver.respond(vec![response])).await {
                 debug!(%error, "failed to respond to a request");
             }
+            if is_read {
+                tokio::time::sleep(READ_PAUSE).await;
+            }
         }
     }
+}
+
+/// `saved` caches the rows of earlier generations.
+async fn read_tail(
+    message: &RelayedMessage,
+    registers: &RegisterClient,
+    tail: &TailBuffer,
+    saved: &mut Option<OutputTail>,
+) -> Result<OutputTail, String> {
+    let query: TailQuery = serde_json::from_slice(message.body())
+        .map_err(|error| format!("a read-only request must ask for the stream's tail: {error}"))?;
+
+    if saved.is_none() {
+        let stored = registers.get(TAIL_KEY).await.map_err(|error| error.to_string())?;
+        *saved = Some(decode_saved(&stored.value));
+    }
+    Ok(tail.append_to(saved.clone().unwrap_or_default()).select(query))
 }
 
 async fn execute_once(
@@ -90,10 +123,6 @@ async fn execute_once(
     registers: &RegisterClient,
     cache: &mut VecDeque<(String, Result<String, String>)>,
 ) -> Result<String, String> {
-    if message.read_only() {
-        return Err("a streaming driver has no read-only requests".to_owned());
-    }
-
     let Request { key, command } =
         serde_json::from_slice(message.body()).map_err(|error| error.to_string())?;
     if let Some((_, result)) = cache.iter().find(|(known, _)| *known == key) {

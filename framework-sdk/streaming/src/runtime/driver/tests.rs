@@ -30,8 +30,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a driver until it exits.
 async fn run(job: &Job, environment: &DriverEnvironment) -> u8 {
-    let result =
-        timeout(TIMEOUT, Box::pin(super::main::run(job, environment, DriverOptions::default()))).await;
+    let result = timeout(
+        TIMEOUT,
+        Box::pin(super::main::run(job, environment, DriverOptions::default(), Default::default())),
+    )
+    .await;
     result.expect("the driver is stuck").unwrap()
 }
 

@@ -23,6 +23,7 @@ use crate::http::access::Caller;
 use crate::http::response::respond;
 use crate::replication::role::Role;
 use crate::runtime::request_relay::Recipient;
+use crate::view::registers::runs_stream;
 use crate::view::viewer::{Identity, Viewer, driver_object};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,6 +113,10 @@ fn authorize(
     // Clients poll with reads, which would flood the audit log.
     if !request.read_only() || !caller.viewer.allows(registry, Action::ManageDrivers, &object) {
         caller.authorize_all(app, Action::ManageDrivers, &[object], &detail)?;
+    }
+    // A stream responds with rows, which need the same rights as its dead letters.
+    if request.read_only() && runs_stream(driver) {
+        caller.authorize_all(app, Action::ReadRegisters, &[object], &detail)?;
     }
     if !request.read_only() && driver.principal() != caller.principal() {
         for (action, object) in driver.spec.iter().flat_map(driver_requirements) {

@@ -6,6 +6,8 @@ use hyper::Method;
 use serde_json::json;
 use tepui_checkpoints::protocol::PATH;
 use tepui_checkpoints::{REGISTER_KEY, StoreRecord};
+use tepui_proto::stream_status::JOB_VARIABLE;
+use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::registry::{RegisterKey, RegisterRecord, SecurityMode};
 
 use crate::checkpoints::{PEER_HEADER, derive_peer_token};
@@ -75,4 +77,47 @@ async fn a_viewer_cannot_read_the_secret() {
     let get = json!({"scope": "ana-job", "key": REGISTER_KEY});
     assert_eq!(master.call_as(&bearer("reader"), TEPUI_API, "STATE_GET", &get).await.status(), 403);
     assert!(!to_redacted_json(&encode_record()).unwrap().to_string().contains(PASSWORD));
+}
+
+#[tokio::test]
+async fn the_rows_of_a_stream_need_the_rights_of_its_dead_letters() {
+    for (user, role, is_allowed) in [
+        ("ana", "ana-role", true),
+        ("admin", "ana-role", true),
+        ("bob", "ana-role", false),
+        ("reader", "ana-role", false),
+        // The rights follow the owner, not the role.
+        ("ana", "bob-role", true),
+    ] {
+        let mut registry = registry(SecurityMode::Strict);
+        let record = RegisterRecord { value: encode_record().into(), ..Default::default() };
+        registry
+            .registers
+            .insert(RegisterKey { scope: "ana-job".into(), key: REGISTER_KEY.into() }, Arc::new(record));
+
+        // A request to a driver that has ended does not wait for a response.
+        let driver = Arc::make_mut(&mut registry.drivers["ana-job"]);
+        driver.state = DriverState::DriverKilled as i32;
+        let spec = driver.spec.as_mut().unwrap();
+        let command = json!({"environment": {"variables": [{"name": JOB_VARIABLE, "value": ""}]}});
+        spec.command = serde_json::from_value(command).unwrap();
+        spec.role = Some(role.to_owned());
+
+        let master = start(SecurityMode::Strict, false);
+        master.publish(registry);
+
+        let client = bearer(user);
+        let request = json!({"name": "ana-job", "body": "", "read_only": true});
+        let responses = [
+            master.get_as(&client, &format!("{PATH}/ana-job.1/dead-letters")).await,
+            master.call_as(&client, TEPUI_API, "SEND_REQUEST", &request).await,
+            master
+                .call_as(&client, TEPUI_API, "STATE_GET", &json!({"scope": "ana-job", "key": "tail"}))
+                .await,
+            master
+                .call_as(&client, TEPUI_API, "STATE_GET", &json!({"scope": "ana-job", "key": "output"}))
+                .await,
+        ];
+        assert_eq!(responses.map(|response| response.status() != 403), [is_allowed; 4], "{user} {role}");
+    }
 }

@@ -90,6 +90,7 @@ impl FileSink {
 
     /// Adds a row to what [`FileSink::stage_encoded`] will write.
     pub(crate) fn encode(&self, row: &[Value], rows: &mut EncodedRows) {
+        rows.sample.offer(&self.columns, row);
         let Some(partitioner) = &self.partitioner else { return self.encoder.add(row, rows) };
         rows.spool.push(partitioner, row);
         rows.rows += 1;

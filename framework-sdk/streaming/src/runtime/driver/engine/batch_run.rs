@@ -12,6 +12,7 @@ use super::early_merge::EarlyMerge;
 use super::small_batches::MAX_UNSTORED_TIME;
 use super::storage::RegisterWriter;
 use super::{BatchWork, EarlyResults, Engine, SlotExecutor, absences, blocking, drift, millis};
+use crate::connectors::sink::SampledRow;
 use crate::connectors::source::{Scan, SourceError};
 use crate::language::job::SinkCapability;
 use crate::runtime::batch::local_times::{self, LocalHistory};
@@ -54,7 +55,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let merge_started = Instant::now();
         self.stalls.begin(StallReason::Checkpoint);
         let watermark_ms = self.advance_watermark(&plan, &mut results, &mut extension.watermark);
-        let outcome = self.merge(&plan, results, watermark_ms).await?;
+        let mut outcome = self.merge(&plan, results, watermark_ms).await?;
         self.stalls.set(StallReason::Checkpoint, None);
 
         self.report_zeroed_columns(&outcome.results);
@@ -68,7 +69,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         } else {
             None
         };
+        let sample = outcome.take_sample();
         let mut register = batch::next_register(&self.register, outcome, next_plan)?;
+        let bad_records = register.totals.bad_records;
         // Rows that the sink would reject are removed now, because committed output must be published in full.
         let screening =
             screen_rows(&mut *self.publisher, &self.setup.job, self.setup.disk, &mut register, &self.stalls);
@@ -95,7 +98,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.setup.probe.reach(Point::Committed, batch).await?;
 
         // Publishing follows the commit, so a fenced driver never shows its output.
-        self.publish().await?;
+        Box::pin(self.publish_with_sample(sample, bad_records)).await?;
         self.setup.probe.reach(Point::Published, batch).await?;
 
         // Sweeping follows the publication, because it may delete the staged output.
@@ -103,6 +106,29 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.remove_superseded_letters(batch).await;
         self.history.record(&self.register.stats, &self.setup.store).await;
         Ok(())
+    }
+
+    /// Publishes the committed batch, and shows its sample to viewers as soon as the sink cannot reject a row.
+    async fn publish_with_sample(
+        &mut self,
+        sample: Vec<SampledRow>,
+        bad_records: u64,
+    ) -> Result<(), EngineError> {
+        if self.setup.job.sink.has(SinkCapability::LateRejections) {
+            self.publish().await?;
+            self.record_sample(sample, bad_records);
+            Ok(())
+        } else {
+            self.record_sample(sample, bad_records);
+            self.publish().await
+        }
+    }
+
+    /// `bad_records` is the total before the sink saw the batch. A row that it has rejected may be in the sample.
+    fn record_sample(&self, sample: Vec<SampledRow>, bad_records: u64) {
+        if self.register.totals.bad_records == bad_records {
+            self.tail.record(self.register.committed.batch, unix_time_ms(), sample);
+        }
     }
 
     /// Runs the slots of `plan`. Meanwhile, it merges their deltas and, if it `plans_ahead`, scans the input of the
@@ -336,6 +362,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 results,
                 state,
                 closed_output: Vec::new(),
+                closed_sample: Vec::new(),
                 windows_closed: 0,
                 bad_groups: 0,
                 watermark_ms,

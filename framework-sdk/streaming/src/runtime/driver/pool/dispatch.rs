@@ -430,6 +430,7 @@ mod tests {
             is_deduplicated: false,
             delta: None,
             output: None,
+            output_sample: Vec::new(),
             embedded_output: None,
         }
     }

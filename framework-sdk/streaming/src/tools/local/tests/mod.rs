@@ -18,5 +18,6 @@ mod savepoints;
 mod schemas;
 mod sql;
 mod table;
+mod tail;
 mod values;
 mod webhook;
