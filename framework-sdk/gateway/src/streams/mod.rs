@@ -3,15 +3,18 @@
 //! ```text
 //! change.rs   validate, submit, scale and stop
 //! inspect.rs  list, status, wait, tasks and logs, none of which parses a stream file
+//! rows.rs     the sample of committed rows, and the table of a register sink
 //! worker.rs   the threads on which stream files are parsed
 //! ```
 
 mod change;
 mod inspect;
+mod rows;
 mod worker;
 
 use self::change::{ScaleStreamRequest, StreamChangeResult, StreamValidation};
 use self::inspect::{Stream, StreamList, StreamTaskList, StreamWaitResult};
+use self::rows::{StreamTable, StreamTail};
 use super::error::ErrorCode;
 use super::logs::{self, Logs};
 use super::route::{BodyKind, Effect, Route, TIMEOUT, schema_of};
@@ -117,6 +120,32 @@ pub(super) const ROUTES: &[Route] = &[
         response: schema_of::<Logs>,
         errors: &[ErrorCode::NotFound, ErrorCode::Gone],
         handler: |call| Box::pin(inspect::read_logs(call)),
+    },
+    Route {
+        method: "GET",
+        path: "/tepui/v1/streams/{name}/tail",
+        id: "read_stream_tail",
+        summary: "Returns a sample of a stream's latest committed rows, for any sink.",
+        effect: Effect::Read,
+        parameters: &[rows::LIMIT, rows::AFTER],
+        body: BodyKind::None,
+        responses: &[(200, "The sample.")],
+        response: schema_of::<StreamTail>,
+        errors: &[ErrorCode::NotFound],
+        handler: |call| Box::pin(rows::read_tail(call)),
+    },
+    Route {
+        method: "GET",
+        path: "/tepui/v1/streams/{name}/rows",
+        id: "read_stream_rows",
+        summary: "Returns the table of a stream's register sink.",
+        effect: Effect::Read,
+        parameters: &[],
+        body: BodyKind::None,
+        responses: &[(200, "The whole table.")],
+        response: schema_of::<StreamTable>,
+        errors: &[ErrorCode::NotFound, ErrorCode::Conflict],
+        handler: |call| Box::pin(rows::read_table(call)),
     },
     Route {
         method: "POST",

@@ -26,7 +26,7 @@ from .jobs import Job, JobStatus
 from .registers import Register, Registers
 from .scheduler import Scheduler
 from .sender import Sender
-from .streams import Stream, StreamStatus
+from .streams import SampledRow, Stream, StreamStatus
 from .supervision import DriverStatus, SupervisedDriver
 from .webhooks import Webhooks, WebhookStatus
 
@@ -51,6 +51,7 @@ __all__ = [
     "Register",
     "Registers",
     "Rescind",
+    "SampledRow",
     "Scheduler",
     "Sender",
     "Stream",

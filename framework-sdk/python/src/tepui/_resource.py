@@ -35,7 +35,8 @@ def call(transport: Transport, request: Request, timeout: float | None = None) -
     except NotFound as error:
         if error.code not in (None, "unknown_endpoint"):
             raise
-        raise TepuiError(f"the server has no route {request.path}; the masters need release 0.3.0") from None
+        remedy = "the masters need release 0.3.0, or a later one that has it"
+        raise TepuiError(f"the server has no route {request.path}; {remedy}") from None
 
     try:
         result: Json = response.json()

@@ -28,6 +28,16 @@ class StreamStatus:
     raw: dict[str, Any] = field(repr=False)
 
 
+@dataclass(frozen=True)
+class SampledRow:
+    """A committed row. If it is `truncated`, a long value is cut or the last columns are missing."""
+
+    batch: int
+    committed_at_ms: int
+    truncated: bool
+    values: dict[str, Any]
+
+
 def status_of(stream: dict[str, Any], result: dict[str, Any] | None = None) -> StreamStatus:
     """Describes a stream, with the result of a wait if there is one."""
     return StreamStatus(
@@ -80,6 +90,22 @@ class Stream:
     def follow(self, *, task: str | None = None, stderr: bool = True, tail: int | None = None) -> Iterator[str]:
         """Yields pieces of the output of the latest driver or another task, until it ends."""
         return self._read(task, stderr, tail, follow=True)
+
+    def tail(self, limit: int = 20, *, after: int = 0) -> list[SampledRow]:
+        """Returns a sample of the latest committed rows of the batches after `after`, oldest first.
+
+        Logs a warning if recent rows may be missing.
+        """
+        tail = _resource.read(self._transport, f"{self._path}/tail", {"limit": limit, "after": after})
+        if tail["warning"]:
+            _resource.log.warning("%s: %s", self.name, tail["warning"])
+        return [
+            SampledRow(row["batch"], row["committed_at_ms"], row["truncated"], row["values"]) for row in tail["rows"]
+        ]
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Returns the table of a register sink. Raises `Conflict` for any other sink."""
+        return list(_resource.read(self._transport, f"{self._path}/rows", {})["rows"])
 
     def scale(self, count: int) -> None:
         """Sets the number of executors."""

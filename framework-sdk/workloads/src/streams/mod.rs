@@ -5,6 +5,7 @@ mod goal;
 mod planning;
 mod repairs;
 mod report;
+mod rows;
 mod savepoints;
 mod stopping;
 mod submission;
@@ -18,6 +19,7 @@ pub use self::repairs::{dismiss, ensure_raised, purge, realign, reset_watermark}
 pub use self::report::{
     DEFAULT_BATCHES, StreamReport, fetch_stall, fetch_stream, fetch_with_batches, is_stopped,
 };
+pub use self::rows::{DEFAULT_TAIL_ROWS, RowTable, TailReport, read_table, read_tail};
 pub use self::savepoints::{PUBLISH_TIMEOUT, ensure_credentials, take_savepoint};
 pub use self::stopping::{launch_final_driver, stop, wait_until_published};
 pub use self::submission::{

@@ -76,7 +76,7 @@ pub(super) async fn run(args: DeadLettersArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Escapes the control characters that JSON allows in strings, because a terminal may act on them.
-fn escape_json_controls(lines: &str) -> String {
+pub(super) fn escape_json_controls(lines: &str) -> String {
     let mut escaped = String::with_capacity(lines.len());
     for character in lines.chars() {
         if character.is_control() && character != '\n' {

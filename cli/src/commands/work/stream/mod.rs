@@ -9,6 +9,7 @@ pub(crate) mod process;
 mod purge;
 mod realign;
 mod reset_watermark;
+mod rows;
 mod run;
 mod run_view;
 mod savepoint;
@@ -16,6 +17,7 @@ mod scale;
 pub(crate) mod status;
 mod stop;
 pub(crate) mod submit;
+mod tail;
 
 use std::process::ExitCode;
 
@@ -38,6 +40,10 @@ enum StreamCommand {
     Submit(Box<submit::StreamSubmitArgs>),
     /// Show the progress, throughput and backlog of streams.
     Status(status::StatusArgs),
+    /// Show a sample of a stream's latest committed rows, for any sink.
+    Tail(tail::TailArgs),
+    /// Show the table of a stream's register sink.
+    Rows(rows::RowsArgs),
     /// Copy a stream's last committed state to a savepoint directory, from which another stream can start.
     Savepoint(savepoint::SavepointArgs),
     /// Change the number of executors of a running stream.
@@ -69,6 +75,8 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Plan(args) => Box::pin(plan::run(&args)).await,
         StreamCommand::Submit(args) => submit::run(&args).await,
         StreamCommand::Status(args) => status::run(args).await,
+        StreamCommand::Tail(args) => Box::pin(tail::run(args)).await,
+        StreamCommand::Rows(args) => Box::pin(rows::run(args)).await,
         StreamCommand::Savepoint(args) => savepoint::run(args).await,
         StreamCommand::Scale(args) => scale::run(args).await,
         StreamCommand::Stop(args) => stop::run(args).await,
