@@ -43,6 +43,7 @@ const MODULES: &[(&str, &str)] = embed_modules![
     "pages/overview",
     "pages/queue",
     "pages/roles",
+    "pages/rows",
     "pages/streams",
     "pages/tasks",
 ];

@@ -232,6 +232,31 @@ test("a stream shows its batches and rejected records, and is saved and scaled",
   await expect(status(page)).toHaveText("killed");
 });
 
+test("a stream shows its table and its latest rows, exactly and as text", async ({ page, cluster, visit }) => {
+  const feed = (at) => cluster.feedStream("totals", `"${HOSTILE.replace('"', '""')}",${at}\n`);
+  feed("9007199254740993");
+  await cluster.run("submit", cluster.write("totals/job.toml", `
+    name = "totals"
+    executors.count = 1
+    source = { kind = "files", path = "in", columns = [{ name = "kind" }, { name = "at", type = "int" }] }
+    sink = { kind = "register", key = ["kind"] }`));
+  await visit("streams/totals");
+  await link(page, "Rows").click();
+  const stored = page.getByRole("region", { name: "Table rows" }).getByRole("cell");
+  const sampled = page.getByRole("region", { name: "Sampled rows" }).locator("td:last-child");
+  await expect(stored).toHaveText([HOSTILE, "9007199254740993"]);
+
+  feed("7");
+  await expect(stored).toHaveText([HOSTILE, "7"]);
+  await expect(sampled).toHaveText(["7", "9007199254740993"]);
+  await expectAccessible(page);
+  await cluster.run("stream", "stop", "totals");
+
+  await visit("streams/clicks?tab=rows");
+  await expect(page.getByRole("heading", { name: "Latest rows" })).toBeVisible();
+  await expect(page.getByText("register sink")).toHaveCount(0);
+});
+
 test("a service is rolled back, scaled and stopped", async ({ page, cluster, visit }) => {
   await cluster.runService("web", WEB_SERVICE.replace("mem = 256", "mem = 300"), "--wait");
   await visit((await listPages(cluster)).job);

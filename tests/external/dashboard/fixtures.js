@@ -48,6 +48,7 @@ export async function listPages(cluster) {
     job: `jobs/${job.driver}/web`,
     stream: "streams/clicks",
     "stream-log": "streams/clicks?tab=log",
+    rows: "streams/clicks?tab=rows",
     batches: "streams/clicks?tab=batches",
     samples: "streams/clicks?tab=rejected+records",
     driver: "drivers/clock",

@@ -10,6 +10,7 @@ import { findCause, problemList } from "../problems.js";
 import { toHref } from "../router.js";
 import { list, table } from "../table.js";
 import { DRIVER_ACTIONS, driverLog } from "./drivers.js";
+import { streamRows } from "./rows.js";
 import { taskList } from "./tasks.js";
 
 /** @import { Batch, Stream, StreamDetail } from "../types.js" */
@@ -63,7 +64,8 @@ function streamOverview(stream) {
     h("div.tiles", {},
       tile("Records per second", format.number(stream.records_per_second), `${format.compact(stream.records)} so far`),
       tile("Backlog", formatBacklog(stream), "at the last commit"),
-      tile("Last commit", ago(stream.last_commit_ms) ?? "none", format.count(stream.output_rows, "output row")),
+      tile("Last commit", ago(stream.last_commit_ms) ?? "none", format.count(stream.output_rows, "output row"),
+        { href: toHref(["streams", stream.name], { tab: "rows" }) }),
       tile("Late records", format.number(stream.late_records), "behind the watermark", { href }),
       tile("Bad records", format.number(stream.bad_records), "could not be processed", { href })),
     stream.pipeline.length > 0 && card("Pipeline",
@@ -132,6 +134,7 @@ function streamDetail(stream) {
     problemList(stream.problems),
     tabs({
       overview: () => streamOverview(stream),
+      rows: () => streamRows(id),
       log: () => whenLoaded(pollView("driver", { id }), driverLog),
       batches: () => batchTable(stream),
       "rejected records": () => sampleTable(stream),
