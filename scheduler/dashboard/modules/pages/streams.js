@@ -17,6 +17,9 @@ import { taskList } from "./tasks.js";
 
 const STATES = ["running", "stalled", "queued", "backoff", "finished", "failed", "killed"];
 
+/** A watermark that is older belongs to historical or generated input. The facts show its time. */
+const MAX_SHOWN_LAG_MS = 7 * 24 * 3_600_000;
+
 /** Title, unit and series. @type {[string, (value: number) => string, Record<string, keyof Batch>][]} */
 const CHARTS = [
   ["Records per batch", format.compact, { Records: "records" }],
@@ -35,9 +38,12 @@ function formatBacklog({ backlog_records: records, backlog_bytes: bytes }) {
 
 /** @param {StreamDetail} stream */
 function streamCharts({ batches, markers }) {
-  // The duration of a commit is recorded only with the next write.
-  const points = batches.map((batch) =>
-    (batch === batches.at(-1) ? { ...batch, commit_ms: batch.commit_ms || undefined } : batch));
+  const points = batches.map((batch) => ({
+    ...batch,
+    // The duration of a commit is recorded only with the next write.
+    commit_ms: batch === batches.at(-1) ? batch.commit_ms || undefined : batch.commit_ms,
+    watermark_lag_ms: (batch.watermark_lag_ms ?? 0) > MAX_SHOWN_LAG_MS ? undefined : batch.watermark_lag_ms,
+  }));
   const measured = CHARTS.filter(([, , fields]) => points.some((batch) => batch[Object.values(fields)[0]] != null));
   return points.length > 0 && [
     h("div.charts", {}, measured.map(([title, unit, fields]) => chart({

@@ -210,7 +210,7 @@ async fn late_records_do_not_fill_the_store_and_a_reset_repairs_the_watermark() 
 
     fixture.add_input(1_700_000_000, "1700000000")?;
     fixture.run("stream submit ./windows.toml").await?;
-    wait_for_status(" behind").await?;
+    wait_for_status("2023-11-14T").await?;
 
     // Their dead letters would take more than the whole store.
     fixture.add_input(1_600_000_000, ["1600000000"; 9999].join("\n").as_str())?;

@@ -3,9 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
+use tepui_jobs_core::schedule::format_utc;
 use tepui_proto::stream_status::REGISTER_KEY;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
+use tepui_std_ext::clock::unix_time_ms;
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_streaming::infer::escape_controls;
 use tepui_streaming::submit::is_stream;
@@ -19,6 +21,8 @@ use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
 
 const RESUME_HINT: &str = "`tepui job run FILE` resumes it";
+/// A watermark that is older belongs to historical or generated input, whose time says more than its age.
+const MAX_SHOWN_LAG_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -131,7 +135,7 @@ fn render_overview(streams: &[StreamReport]) -> String {
                 backlog if !backlog.is_empty() && stream.waits_for.is_some() => format!("{backlog} or more"),
                 backlog => backlog,
             },
-            format_lag(summary.watermark_lag_ms),
+            format_watermark(summary.watermark_lag_ms, unix_time_ms()),
             summary.late.to_string(),
             summary.bad.to_string(),
         ]);
@@ -173,8 +177,12 @@ fn format_size(bytes: Option<u64>) -> String {
     bytes.map(|bytes| format!("{} KiB", quantity(bytes.div_ceil(1024) as f64))).unwrap_or_default()
 }
 
-fn format_lag(lag_ms: Option<u64>) -> String {
-    lag_ms.map(|ms| format!("{} behind", format_duration_ms(ms))).unwrap_or_default()
+fn format_watermark(lag_ms: Option<u64>, at_ms: u64) -> String {
+    match lag_ms {
+        None => String::new(),
+        Some(lag_ms) if lag_ms <= MAX_SHOWN_LAG_MS => format!("{} behind", format_duration_ms(lag_ms)),
+        Some(lag_ms) => at_ms.checked_sub(lag_ms).map_or_else(|| "before 1970".to_owned(), format_utc),
+    }
 }
 
 fn render_batches(stream: &StreamReport, count: usize) -> String {
@@ -199,7 +207,7 @@ fn render_batches(stream: &StreamReport, count: usize) -> String {
             format_duration_ms(batch.ms),
             Some(batch.commit_ms).filter(|ms| *ms > 0).map(format_duration_ms).unwrap_or_default(),
             format_backlog(batch.backlog),
-            format_lag(batch.watermark_lag_ms),
+            format_watermark(batch.watermark_lag_ms, batch.at),
             format_size(batch.state_bytes),
             batch.generation.to_string(),
         ]);
@@ -222,6 +230,14 @@ mod tests {
     use tepui_sdk::tepui::operator::DriverState;
 
     use super::*;
+
+    #[test]
+    fn the_watermark_of_old_input_is_shown_as_a_time() {
+        let now_ms = 499_662 * 3_600_000;
+        assert!(format_watermark(Some(5_000), now_ms).ends_with("s behind"));
+        assert!(format_watermark(Some(now_ms - 30_000), now_ms).starts_with("1970-01-01"));
+        assert_eq!(format_watermark(Some(now_ms + 1), now_ms), "before 1970");
+    }
 
     #[test]
     fn a_stream_is_stalled_only_while_the_driver_that_said_so_runs() {
