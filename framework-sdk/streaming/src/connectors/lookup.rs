@@ -6,10 +6,11 @@
 //! a writer, and then continues with the loaded version, or stalls if there is none.
 
 mod completeness;
+mod index;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs;
 use std::io::ErrorKind;
@@ -22,6 +23,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tepui_std_ext::sync::lock;
 
 use self::completeness::{FileEvidence, Incomplete, is_open_for_writing};
+use self::index::{Index, IndexBuilder};
 use crate::connectors::source::files::find_lake_table;
 use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
@@ -77,7 +79,7 @@ impl FileVersion {
 
 #[derive(Default)]
 struct TableRows {
-    by_key: HashMap<Value, Vec<Value>>,
+    by_key: Index,
     cut_columns: CutColumns,
     summary: TableSummary,
     /// The size of the uncompressed records.
@@ -100,7 +102,8 @@ struct PendingVersion {
 pub(crate) struct Lookup {
     table: Box<LookupTable>,
     max_bytes: u64,
-    key_type: Type,
+    /// The types of the key's columns that the join matches.
+    key_types: Vec<Type>,
     is_finite: bool,
     rows: Arc<TableRows>,
     /// The version of `rows`, and when it was loaded. `None` if there are no rows to use.
@@ -164,12 +167,13 @@ impl Pipeline<Lookup> {
 
 impl LookupRows for Lookup {
     fn get(&self, key: &Value) -> Option<&[Value]> {
-        let found = self.rows.by_key.get(&*key.to_match_key());
-        increment(&self.lookups);
-        if found.is_none() {
-            increment(&self.unmatched);
-        }
-        found.map(Vec::as_slice)
+        self.find(std::slice::from_ref(&*key.to_match_key()))
+    }
+
+    fn get_composite(&self, record: &[Value], columns: &[usize]) -> Option<&[Value]> {
+        let key: Vec<Value> =
+            columns.iter().map(|index| record[*index].to_match_key().into_owned()).collect();
+        self.find(&key)
     }
 }
 
@@ -184,7 +188,7 @@ impl Lookup {
         Self {
             table: Box::new(join.table.clone()),
             max_bytes: (executors.mem_mib << 20) / MEMORY_DIVISOR,
-            key_type: join.on.kind,
+            key_types: join.matched_columns().map(|column| column.kind).collect(),
             is_finite: false,
             loaded: None,
             pending: None,
@@ -196,6 +200,15 @@ impl Lookup {
             table_checked_at: None,
             rows: Arc::default(),
         }
+    }
+
+    fn find(&self, key: &[Value]) -> Option<&[Value]> {
+        let found = self.rows.by_key.get(key);
+        increment(&self.lookups);
+        if found.is_none() {
+            increment(&self.unmatched);
+        }
+        found.map(Vec::as_slice)
     }
 
     /// Reloads the file if it has changed since the last load, and is complete.
@@ -311,7 +324,7 @@ impl Lookup {
             && (has_waited || !is_open_for_writing(&self.table.path))
             && let Ok(rows) = pending.content.get_or_insert_with(|| self.share_or_load(version))
             && !rows.summary.is_unterminated
-            && self.rows.by_key.keys().all(|key| rows.by_key.contains_key(key))
+            && index::covers(&rows.by_key, &self.rows.by_key)
         {
             return Ok(Ok(Arc::clone(rows)));
         }
@@ -333,7 +346,7 @@ impl Lookup {
     fn share_or_load(&self, version: FileVersion) -> Result<Arc<TableRows>, LookupError> {
         self.check_size(version.length)?;
 
-        let identity = format!("{:?}", (&self.table, self.key_type, version));
+        let identity = format!("{:?}", (&self.table, &self.key_types, version));
         let mut loaded = lock(&LOADED);
         loaded.retain(|(_, rows)| rows.strong_count() > 0);
         if let Some(rows) =
@@ -351,14 +364,18 @@ impl Lookup {
         let table = &self.table;
         let path = table.path.parent().unwrap_or(Path::new("")).to_owned();
         let name = table.path.file_name().unwrap_or_default().to_string_lossy();
-        let mut columns = table.columns.clone();
-        // Without a header, the key is the first field.
-        columns.insert(0, Column { name: table.key.clone(), kind: self.key_type });
+        let keys = table.list_keys();
+        let matched = keys
+            .iter()
+            .zip(&self.key_types)
+            .map(|(key, kind)| Column { name: (*key).to_owned(), kind: *kind });
+        // Without a header, the key comes first.
+        let columns: Vec<Column> = matched.chain(table.columns.iter().cloned()).collect();
         let dir = Directory { path, dialect: table.dialect, ..Directory::default() };
         let mut source = Source::for_table(dir, columns, table.notation.clone());
         source.null_values.clone_from(&table.null_values);
         source.optional_columns =
-            table.optional_columns.iter().filter(|name| **name != table.key).cloned().collect();
+            table.optional_columns.iter().filter(|name| !keys.contains(&name.as_str())).cloned().collect();
 
         let mut file = OpenFile::open(&source, &name, true).map_err(|error| self.explain(error))?;
         if !file.has_layout() {
@@ -370,6 +387,7 @@ impl Lookup {
             self.invalid(format!("{line}: {detail}"))
         };
         let mut rows = TableRows::default();
+        let mut builder = IndexBuilder::new(table, self.key_types.len());
         let mut absent = None;
         let mut crc = crc32fast::Hasher::new();
         while let Some(range) = file.read_next(READ_LIMITS).map_err(|error| self.explain(error))? {
@@ -382,7 +400,7 @@ impl Lookup {
 
             let mut decoder = RecordDecoder::new(&source, &name, &range).with_total_check(false);
             for record in decoder.by_ref() {
-                let mut values = match record.decoded {
+                let values = match record.decoded {
                     Decoded::Unreadable(error) => return Err(self.explain(*error)),
                     Decoded::Row(row) => row.values,
                     Decoded::Ignored => continue,
@@ -391,9 +409,7 @@ impl Lookup {
                     }
                 };
 
-                let key = values.remove(0).to_match_key().into_owned();
-                // A null key matches no row.
-                if !key.is_null() && rows.by_key.insert(key, values).is_some() {
+                if builder.add(values).is_err() {
                     return Err(invalid_at(record.offset, &"duplicate key"));
                 }
             }
@@ -402,10 +418,11 @@ impl Lookup {
             decoder.merge_absent(&mut absent);
         }
 
-        rows.summary.rows = rows.by_key.len() as u64;
+        rows.by_key = builder.index;
+        rows.summary.rows = builder.row_count;
         rows.summary.crc = crc.finalize();
         match absent.into_iter().flatten().find(|column| !source.optional_columns.contains(column)) {
-            Some(column) if column == table.key => {
+            Some(column) if keys.contains(&column.as_str()) => {
                 Err(self.invalid(format!("no record has a member `{column}`")))
             }
             Some(column) => Err(self.invalid(format!(

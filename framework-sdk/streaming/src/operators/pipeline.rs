@@ -4,14 +4,16 @@
 //! no more than one expression does. It is rounded when it leaves the pipeline; see `pipeline/compile.rs`.
 
 mod compile;
+mod join;
 
 use std::borrow::Cow;
 
+use self::join::JoinStep;
 use super::zeroed::ZeroedColumns;
 use crate::language::job::expr::EvalError;
 use crate::language::job::expr::cast::Conversion;
 use crate::language::job::expr::term::convert_elements;
-use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Missing, Term};
+use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Term};
 use crate::language::value::{Column, Type, Value};
 
 /// Memory limit for the rows that splits, arrays and functions make of one record. Copied columns count for every row.
@@ -24,6 +26,10 @@ pub(crate) enum OperatorError {
     Filter(EvalError),
     #[error("column `{column}`: {error}")]
     Map { column: String, error: EvalError },
+    #[error("join: {0}")]
+    Join(EvalError),
+    #[error("joining the record produces too much data; match more columns of the table's key")]
+    JoinTooLarge,
     #[error("splitting the record produces too much data")]
     SplitTooLarge,
     #[error("unnesting the record produces too much data; select fewer of its columns")]
@@ -38,7 +44,11 @@ pub(crate) enum OperatorError {
 
 /// The rows of a lookup table, in memory.
 pub(crate) trait LookupRows {
+    /// Returns the values of the rows that have this key, one row after the other.
     fn get(&self, key: &Value) -> Option<&[Value]>;
+
+    /// Like [`Self::get`], for the key in several `columns` of a record.
+    fn get_composite(&self, record: &[Value], columns: &[usize]) -> Option<&[Value]>;
 }
 
 enum Step<T> {
@@ -61,12 +71,7 @@ enum Step<T> {
     },
     /// The output columns, each with the index of its input.
     Project(Vec<(usize, Column, Projected)>),
-    Join {
-        lookup: T,
-        on: usize,
-        missing: Missing,
-        width: usize,
-    },
+    Join(JoinStep<T>),
 }
 
 /// The form in which a computed value is put into the row.
@@ -117,7 +122,8 @@ impl<T: LookupRows> Pipeline<T> {
                 Step::Filter(expr) => expr.set_batch_time(ms),
                 Step::Map { term, .. } => term.set_batch_time(ms),
                 Step::Unnest(unnest) => unnest.array.set_batch_time(ms),
-                Step::Split(..) | Step::Call { .. } | Step::Project(_) | Step::Join { .. } => {}
+                Step::Join(join) => join.condition.iter_mut().for_each(|test| test.set_batch_time(ms)),
+                Step::Split(..) | Step::Call { .. } | Step::Project(_) => {}
             }
         }
     }
@@ -125,7 +131,7 @@ impl<T: LookupRows> Pipeline<T> {
     /// Returns the tables of the joins, in order.
     pub(crate) fn tables_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.steps.iter_mut().filter_map(|step| match step {
-            Step::Join { lookup, .. } => Some(lookup),
+            Step::Join(join) => Some(&mut join.lookup),
             _ => None,
         })
     }
@@ -220,11 +226,17 @@ fn run_steps(
                     .map(|output| project_column(output, row, zeroed))
                     .collect::<Result<_, _>>()?;
             }
-            Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
-                Some(found) => row.extend_from_slice(found),
-                None if *missing == Missing::Drop => return Ok(()),
-                None => row.resize(row.len() + width, Value::Null),
-            },
+            Step::Join(join) if join.fans_out => {
+                let mut matches = join.list_matches(row, bytes_left)?.into_iter();
+                return matches.try_for_each(|mut row| {
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left, zeroed)
+                });
+            }
+            Step::Join(join) => {
+                if !join.append_match(row)? {
+                    return Ok(());
+                }
+            }
         }
     }
 

@@ -111,3 +111,23 @@ fn a_writer_that_has_the_file_open_may_pause_for_any_time() {
     fixture.write("key,x\n2,bb\n");
     assert_eq!(fixture.poll_after(3600), Ok(Some(Incomplete::Open)));
 }
+
+#[test]
+fn a_composite_key_is_unique_however_much_of_it_is_matched() {
+    for (on, matches) in [("['key', 'seq']", 1), ("'key'", 2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let text = format!(
+            "name = 'a'\noperators = [{{ join = 't', on = {on} }}]\nsource.kind = 'generator'\nsink.kind = 'stdout'\n\
+             [tables.t]\npath = 't.csv'\nkey = ['a', 'b']\ncolumns = [{{ name = 'b', type = 'int' }}]"
+        );
+        let lookup = create_lookup(&Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap());
+
+        fs::write(&lookup.table.path, "a,b\n1,1\n2,1\n1,2\n,1\n").unwrap();
+        let rows = lookup.load().unwrap();
+        let key = vec![Value::Int(1); lookup.key_types.len()];
+        assert_eq!((rows.summary.rows, rows.by_key[key.as_slice()].len()), (3, matches));
+
+        fs::write(&lookup.table.path, "a,b\n1,1\n1,2\n1,01\n").unwrap();
+        assert!(lookup.load().is_err_and(|error| error.to_string().contains("duplicate key")));
+    }
+}

@@ -144,7 +144,7 @@ impl Job {
                 Operator::Map(_, term) => term.list_inputs().contains(&column),
                 Operator::Unnest(unnest) => unnest.array.list_inputs().contains(&column),
                 Operator::Split(split) => split.column == name,
-                Operator::Join(join) => join.on.name == name,
+                Operator::Join(join) => join.list_inputs(&columns).contains(&name),
                 Operator::Project(projections) => return projections.iter().any(|own| own.input == name),
                 Operator::Call(_) => true,
             };

@@ -134,11 +134,20 @@ impl Job {
                 ("project", projections.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
             Operator::Join(join) => {
-                let columns = describe_columns(&join.table.columns);
+                let columns = describe_columns(&join.list_outputs());
                 let path = join.table.path.display();
                 let unmatched =
                     if join.missing == Missing::Drop { "; rows without a match are dropped" } else { "" };
-                ("join", format!("{columns} of {path} by {}{unmatched}", join.on.name))
+
+                let on: Vec<&str> = join.matched_columns().map(|column| column.name.as_str()).collect();
+                let mut text = format!("{columns} of {path} by {}", on.join(", "));
+                if join.condition.is_some() {
+                    text += &format!(" when {}", self.operator_text(index, "when"));
+                }
+                if join.fans_out() {
+                    text += "; a record for each match";
+                }
+                ("join", text + unmatched)
             }
         }
     }

@@ -322,6 +322,7 @@ impl Operator {
     /// Returns whether one record can become several.
     pub(crate) fn fans_out(&self) -> bool {
         matches!(self, Self::Split(_) | Self::Call(_) | Self::Unnest(_))
+            || matches!(self, Self::Join(join) if join.fans_out())
     }
 
     /// Transforms the operator's input columns into its output columns.
@@ -340,7 +341,7 @@ impl Operator {
             Self::Unnest(unnest) => unnest.apply_schema(columns),
             Self::Call(call) => columns.clone_from(&call.columns),
             Self::Project(projections) => *columns = projections.iter().map(|p| p.output.clone()).collect(),
-            Self::Join(join) => columns.extend(join.table.columns.iter().cloned()),
+            Self::Join(join) => columns.extend(join.list_outputs()),
         }
     }
 }

@@ -66,6 +66,15 @@ enum Step<'a> {
     Unnest(&'a super::Unnest),
     /// Stream column, table key and table columns. The table's file may change.
     Join(&'a str, &'a str, &'a [Column], Missing),
+    /// A join with several keys, a condition or a prefix.
+    Lookup {
+        on: Vec<&'a Column>,
+        keys: Vec<&'a str>,
+        columns: &'a [Column],
+        prefix: &'a str,
+        condition: Option<&'a super::Expr>,
+        missing: Missing,
+    },
 }
 
 /// Returns the topology hash. It ignores `on_bad_record`, which does not affect records already read: a job that
@@ -117,6 +126,22 @@ pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String>
     (!settings.is_empty()).then(|| settings.join(", "))
 }
 
+fn describe_join(join: &super::Join) -> Step<'_> {
+    let table = &join.table;
+    if table.further_keys.is_empty() && join.condition.is_none() && join.prefix.is_empty() {
+        return Step::Join(&join.on.name, &table.key, &table.columns, join.missing);
+    }
+
+    Step::Lookup {
+        on: join.matched_columns().collect(),
+        keys: table.list_keys(),
+        columns: &table.columns,
+        prefix: &join.prefix,
+        condition: join.condition.as_ref(),
+        missing: join.missing,
+    }
+}
+
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
     hex_sha256(&serialize(job, on_bad_record))
 }
@@ -150,9 +175,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
                 Operator::Unnest(unnest) => Step::Unnest(unnest),
                 Operator::Call(call) => Step::Call(&call.function, &call.columns),
                 Operator::Project(projections) => Step::Project(projections),
-                Operator::Join(join) => {
-                    Step::Join(&join.on.name, &join.table.key, &join.table.columns, join.missing)
-                }
+                Operator::Join(join) => describe_join(join),
             })
             .collect(),
         window,

@@ -160,6 +160,19 @@ impl Scalar {
         test(&self.node) || self.operands.iter().any(|operand| operand.contains(test))
     }
 
+    /// Returns the conditions that `AND` combines into this one.
+    pub(super) fn list_conjuncts(&self) -> Vec<Self> {
+        match self.node {
+            Node::And => self.operands.iter().flat_map(Self::list_conjuncts).collect(),
+            _ => vec![self.clone()],
+        }
+    }
+
+    /// Combines conditions with `AND`. Returns `None` if there are none.
+    pub(super) fn conjoin(mut conditions: Vec<Self>) -> Option<Self> {
+        if conditions.len() > 1 { Some(Self::new(Node::And, conditions)) } else { conditions.pop() }
+    }
+
     pub(super) fn has_aggregate(&self) -> bool {
         self.contains(&mut |node| matches!(node, Node::Aggregate(_)))
     }

@@ -1,16 +1,16 @@
 //! The `FROM` clause: the stream, subqueries, lookup joins, arrays, and user-defined functions as table functions.
 
 use sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias, TableFactor,
-    TableFunctionArgs, TableWithJoins,
+    Expr, FunctionArg, FunctionArgExpr, Join, JoinOperator, TableAlias, TableFactor, TableFunctionArgs,
+    TableWithJoins,
 };
 use toml::Table;
 
-use super::bind::{Binder, normalize, normalize_object};
-use super::bound_expr::{Node, Scalar};
+use super::bind::{normalize, normalize_object};
 use super::literal::{read_cast_target, read_type};
+use super::lookup::LookupJoin;
 use super::query::Planner;
-use super::relation::{Field, Item, Relation, make_unique};
+use super::relation::{Field, Item, Relation};
 use super::unnest::{TableCall, is_outer_join};
 use super::{build_table, invalid, reject_clauses, unsupported};
 use crate::language::job::{JobError, LookupTable, STREAM_JOIN_HINT};
@@ -183,105 +183,9 @@ impl<'a> Planner<'a> {
             }
             _ => return Err(wrong_kind(join.to_string().trim())),
         };
-        if let Some(column) = lookup.columns.iter().find(|column| relation.has_column(&column.name)) {
-            let reason =
-                format!("the stream already has a column `{}`; rename it in a subquery", column.name);
-            return Err(unsupported(part, reason));
-        }
-
-        let first = relation.fields.len();
-        let listed_key = lookup.columns.iter().position(|column| column.name == lookup.key);
-        if listed_key.is_none() {
-            relation.fields.push(Field {
-                column: None,
-                casts_as_milliseconds: true,
-                ..Field::new(Some(&table), &lookup.key)
-            });
-        }
-        relation.fields.extend(lookup.columns.iter().map(|column| Field::new(Some(&table), &column.name)));
-
-        let key = first + listed_key.unwrap_or(0);
-        let Some(value) = bind_constraint(relation, constraint, first, key, is_inner)? else {
-            let reason = format!("the only supported condition is ON <stream column> = {}", lookup.key);
-            return Err(unsupported(part, reason));
-        };
-
-        let on = match value.as_field() {
-            Some(index) => relation.fields[index].clone(),
-            None => {
-                let is_listed = |name: &str| {
-                    self.inputs
-                        .tables
-                        .iter()
-                        .flat_map(|table| &table.columns)
-                        .any(|column| column.name == name)
-                };
-                let name = make_unique(&lookup.key, |name| relation.has_column(name) || is_listed(name));
-                relation.push_map(&name, &value)?;
-                Field::new(None, &name)
-            }
-        };
-
-        relation.push_operator(build_table([
-            ("join", lookup.name.as_str().into()),
-            ("on", on.job_column()?.into()),
-            ("missing", if is_inner { "drop" } else { "null" }.into()),
-        ]))?;
-        relation.columns.extend(lookup.columns.iter().cloned());
-
-        // In an inner join, the table's key always equals the stream column that it was joined on.
-        if is_inner && listed_key.is_none() {
-            relation.fields[key].column = on.column;
-            relation.fields[key].is_event_time = on.is_event_time;
-        }
-        Ok(())
+        LookupJoin { table: lookup, alias: &table, is_inner, all_tables: &self.inputs.tables }
+            .plan(relation, constraint)
     }
-}
-
-/// Returns the stream's value that is compared with the field `key`, if that is the whole join condition. The fields
-/// from `first` on are those of the lookup table.
-fn bind_constraint(
-    relation: &mut Relation,
-    constraint: &JoinConstraint,
-    first: usize,
-    key: usize,
-    is_inner: bool,
-) -> Result<Option<Scalar>, JobError> {
-    let (stream, table) = relation.fields.split_at(first);
-    let shared: Vec<String> = match constraint {
-        JoinConstraint::On(expr) => {
-            let condition = Binder::new(relation, &[]).bind(expr)?;
-            let value = match (&condition.node, &*condition.operands) {
-                (Node::Infix("==", _), [value, other] | [other, value]) if other.as_field() == Some(key) => {
-                    value
-                }
-                _ => return Ok(None),
-            };
-            let reads_table =
-                value.contains(&mut |node| matches!(node, Node::Field(index) if *index >= first));
-            return Ok((!reads_table).then(|| value.clone()));
-        }
-        JoinConstraint::Using(names) => names.iter().map(normalize_object).collect::<Result<_, _>>()?,
-        JoinConstraint::Natural => {
-            let names = table.iter().map(|field| field.name.clone());
-            names.filter(|name| stream.iter().any(|field| field.name == *name)).collect()
-        }
-        JoinConstraint::None => return Ok(None),
-    };
-
-    let name = relation.fields[key].name.clone();
-    if shared != [name.as_str()] || !stream.iter().any(|field| field.name == name) {
-        return Ok(None);
-    }
-
-    // As in release 0.1.0, `*` has the shared column at the position of the table whose name sorts first.
-    let yields = |field: &Field| {
-        is_inner && field.name == name && !field.is_hidden && field.table > relation.fields[key].table
-    };
-    let hidden = stream.iter().position(yields).unwrap_or(key);
-    relation.fields[hidden].is_hidden = true;
-    relation.fields[key].needs_table = true;
-    Ok(Some(Node::Field(relation.resolve(None, &name)?).into()))
 }
 
 fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {

@@ -7,7 +7,8 @@
 //! ```text
 //! statement.rs   text → syntax tree, within limits
 //! query.rs       WITH and the clauses of SELECT, in evaluation order
-//! from.rs        tables, lookup joins and table functions
+//! from.rs        tables, joins and table functions
+//! lookup.rs      the keys and the condition of a lookup join
 //! grouping.rs    GROUP BY, HAVING and QUALIFY
 //! window.rs      the window functions of GROUP BY
 //! order.rs       ORDER BY, LIMIT and OFFSET
@@ -30,6 +31,7 @@ mod bound_expr;
 mod from;
 mod grouping;
 mod literal;
+mod lookup;
 mod names;
 mod order;
 mod output;

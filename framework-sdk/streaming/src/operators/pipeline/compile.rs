@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Form, Projected, Step, UnnestStep, index_of};
+use super::{Form, JoinStep, Projected, Step, UnnestStep, index_of};
 use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::expr::cast::Conversion;
 use crate::language::job::{Correction, Job, Join, Operator, Projection, Term, Unnest};
@@ -61,17 +61,7 @@ impl<T> Compiler<'_, T> {
                 Step::Call { function, columns: self.columns.clone(), call: call.clone() }
             }
             Operator::Project(projections) => self.compile_project(projections),
-            Operator::Join(join) => {
-                let on = index_of(&self.columns, &join.on.name);
-                // A number that a column cannot hold is carried in a form that matches no key.
-                self.carried.extend(self.origins[on]);
-                Step::Join {
-                    lookup: create_table(join),
-                    on,
-                    missing: join.missing,
-                    width: join.table.columns.len(),
-                }
-            }
+            Operator::Join(join) => Step::Join(self.compile_join(join, create_table(join))),
         };
 
         if !self.only_renames(&step) {
@@ -86,6 +76,21 @@ impl<T> Compiler<'_, T> {
             .iter()
             .map(|(input, _, projected)| matches!(projected, Projected::Copy).then_some(*input));
         copied.eq((0..self.columns.len()).map(Some))
+    }
+
+    fn compile_join(&mut self, join: &Join, lookup: T) -> JoinStep<T> {
+        let on: Vec<usize> =
+            join.matched_columns().map(|column| index_of(&self.columns, &column.name)).collect();
+        // A number that a column cannot hold is carried in a form that matches no key.
+        self.carried.extend(on.iter().filter_map(|index| self.origins[*index]));
+
+        let width = join.table.columns.len();
+        self.origins.resize(self.columns.len() + width, None);
+        let mut condition = join.condition.clone();
+        if let Some(condition) = &mut condition {
+            condition.visit_leaves(&mut |leaf| self.link(leaf));
+        }
+        JoinStep { lookup, on, condition, missing: join.missing, width, fans_out: join.fans_out() }
     }
 
     fn compile_unnest(&mut self, index: usize, unnest: &Unnest) -> UnnestStep {

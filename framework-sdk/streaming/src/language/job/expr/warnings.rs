@@ -182,6 +182,7 @@ impl Job {
             }
             context.pass_operator(operator, &columns);
             operator.apply_schema(&mut columns);
+            check(section, &format!("operators[{index}]"), "when", &columns, &context);
         }
 
         if let Some(aggregate) = &self.aggregate {

@@ -82,7 +82,9 @@ pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Option<Job> {
     for (operator, reread) in changed.operators.iter_mut().zip(reread.operators) {
         match (operator, reread) {
             // The table's path may have been resolved.
-            (Operator::Join(join), Operator::Join(reread)) => join.on = reread.on,
+            (Operator::Join(join), Operator::Join(reread)) => {
+                **join = join::Join { table: join.table.clone(), ..*reread };
+            }
             (operator, reread) => *operator = reread,
         }
     }
@@ -287,7 +289,8 @@ fn read_operator(
         ["unnest"] => return Unnest::read(section, columns, context).map(Box::new).map(Operator::Unnest),
         ["call"] => return Some(Operator::Call(Call::read(section, context))),
         ["join"] => {
-            return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
+            return join::read_join(section, columns, tables, context)
+                .map(|join| Operator::Join(Box::new(join)));
         }
         ["project"] => {
             let projections = section.sections("project", |s| read_projection(s, columns, context));

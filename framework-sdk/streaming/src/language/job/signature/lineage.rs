@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use super::{Fact, to_json};
-use crate::language::job::{Job, Operator, Projection, SourceProperties, Taken, Term, topology};
+use crate::language::job::{Job, Join, Operator, Projection, SourceProperties, Taken, Term, topology};
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
@@ -102,13 +102,37 @@ impl Lineage {
                 self.rows.push(result);
                 columns
             }
-            Operator::Join(join) => {
-                let on = self.column(&join.on.name);
-                let identity = format!("join {} {}", on.digest, join.table.key);
-                let row = Fact::new(&identity, format!("the row whose {} is {}", join.table.key, on.text));
-                derive_columns(&row, &join.table.columns)
-            }
+            Operator::Join(join) => self.trace_join(join, &job.operator_text(index, "when")),
         }
+    }
+
+    fn trace_join(&mut self, join: &Join, condition_text: &str) -> Vec<(String, Fact)> {
+        let mut identity = "join".to_owned();
+        let mut matches = Vec::new();
+        for (column, key) in join.matched_columns().zip(join.table.list_keys()) {
+            let on = self.column(&column.name);
+            identity += &format!(" {} {key}", on.digest);
+            matches.push(format!("{key} is {}", on.text));
+        }
+        let mut text = format!("the row whose {}", matches.join(" and "));
+
+        if let Some(condition) = &join.condition {
+            // The condition also reads the table's columns.
+            let width = self.columns.len();
+            let describe =
+                |column: &Column| Fact::named(&format!("{} ({}, joined)", column.name, column.kind));
+            self.columns.extend(join.table.columns.iter().map(|column| (column.clone(), describe(column))));
+            let test =
+                self.trace_term(Type::Bool, &Term::Predicate(Box::new(condition.clone())), condition_text);
+            self.columns.truncate(width);
+
+            identity += &format!(" when {}", test.digest);
+            text += &format!(" when `{condition_text}`");
+        }
+
+        let row = if join.fans_out() { self.add_rows(&identity, text) } else { Fact::new(&identity, text) };
+        let columns = derive_columns(&row, &join.table.columns).into_iter();
+        columns.map(|(name, fact)| (format!("{}{name}", join.prefix), fact)).collect()
     }
 
     /// Adds an operator that gives a record for each element, and returns the element's origin. Two passes over one

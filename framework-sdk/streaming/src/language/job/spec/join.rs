@@ -5,22 +5,29 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
-use tepui_job_file::keys::{Key, KeyGroup};
+use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
 use super::directory::{DIALECT_KEYS, Dialect, read_dialect};
 use super::source::NOTATION_KEYS;
+use crate::language::job::expr::parser::parse_predicate;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type, read_path};
-use crate::language::job::{Notation, STREAM_JOIN_HINT, expr};
+use crate::language::job::{Expr, Notation, STREAM_JOIN_HINT, Term, expr};
 use crate::language::value::{Column, Type};
 
+const COLUMN_NAMES: ValueType = ValueType::AnyOf(&[ValueType::Text, ValueType::Texts(16)]);
 const ON_MISSING: [(&str, Missing); 2] = [("null", Missing::Null), ("drop", Missing::Drop)];
 
 pub(crate) const KEYS: KeyGroup = KeyGroup {
     reference: "operators",
     keys: &[
         Key::text("join").about("Name of a lookup table"),
-        Key::text("on").default_note("the table's `key`").about("With `join`: stream column to match"),
+        Key::new("on", COLUMN_NAMES)
+            .default_note("the table's `key`")
+            .about("With `join`: stream columns to match with the key, or with its first columns"),
+        Key::text("when")
+            .about("With `join`: predicate over the record and a row, which a match must satisfy"),
+        Key::text("prefix").about("With `join`: text before the name of each appended column"),
         Key::choice("missing", &ON_MISSING)
             .default("null")
             .about("With `join`: `\"null\"` keeps unmatched records, `\"drop\"` drops them"),
@@ -34,7 +41,7 @@ pub(crate) const TABLE_KEYS: KeyGroup = KeyGroup {
         Key::path("path").required().about(
             "CSV, TSV, JSON Lines or Parquet file, by its extension (CSV if unknown); may be compressed",
         ),
-        Key::text("key").required().about("Column with unique values"),
+        Key::new("key", COLUMN_NAMES).required().about("Column or columns that identify a row"),
         Key::duration("settle_time", Duration::ZERO, Duration::from_secs(3600)).default("1s").about(
             "How long a changed file must rest [before it is used](../streaming/jobs.md#lookup-joins); up \
              to {max}. `\"0s\"` turns these checks off",
@@ -55,8 +62,9 @@ pub(crate) const TABLE_KEYS: KeyGroup = KeyGroup {
 pub struct LookupTable {
     pub name: String,
     pub path: PathBuf,
-    /// The table's key column.
+    /// The table's key column, or the first of them.
     pub key: String,
+    pub(crate) further_keys: Vec<String>,
     /// The columns that a join appends to a stream row.
     pub columns: Vec<Column>,
     /// Field values that are read as null.
@@ -69,13 +77,59 @@ pub struct LookupTable {
     pub settle_time: Duration,
 }
 
-/// A lookup join: appends the columns of the table row whose key equals the value of a stream column.
+/// A lookup join: appends the columns of each table row whose key equals the values of stream columns.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub table: LookupTable,
     /// The stream column to join on. The table's key is parsed as the same type.
     pub on: Column,
     pub missing: Missing,
+    /// The stream columns for the table's further keys, or for the first of those.
+    pub(crate) further_on: Vec<Column>,
+    /// A predicate over the output columns. A row that fails it is no match.
+    pub(crate) condition: Option<Expr>,
+    /// Precedes the name of each appended column.
+    pub(crate) prefix: String,
+}
+
+impl LookupTable {
+    pub(crate) fn list_keys(&self) -> Vec<&str> {
+        std::iter::once(&self.key).chain(&self.further_keys).map(String::as_str).collect()
+    }
+
+    pub(crate) fn find_column(&self, name: &str) -> Option<usize> {
+        self.columns.iter().position(|column| column.name == name)
+    }
+
+    /// Returns the columns that a join with `prefix` appends.
+    pub(crate) fn list_columns(&self, prefix: &str) -> Vec<Column> {
+        let rename = |column: &Column| Column { name: format!("{prefix}{}", column.name), kind: column.kind };
+        self.columns.iter().map(rename).collect()
+    }
+}
+
+impl Join {
+    /// Returns the stream columns that are matched with the key.
+    pub(crate) fn matched_columns(&self) -> impl Iterator<Item = &Column> {
+        std::iter::once(&self.on).chain(&self.further_on)
+    }
+
+    /// Returns whether only a part of the key is matched, so that a record can have several rows.
+    pub(crate) fn fans_out(&self) -> bool {
+        self.further_on.len() < self.table.further_keys.len()
+    }
+
+    /// Returns the names of those stream `columns` that decide about a match.
+    pub(crate) fn list_inputs<'a>(&'a self, columns: &'a [Column]) -> Vec<&'a str> {
+        let tested =
+            self.condition.iter().flat_map(|test| Term::Predicate(Box::new(test.clone())).list_inputs());
+        let inputs = self.matched_columns().chain(tested.filter_map(|index| columns.get(index)));
+        inputs.map(|column| column.name.as_str()).collect()
+    }
+
+    pub(crate) fn list_outputs(&self) -> Vec<Column> {
+        self.table.list_columns(&self.prefix)
+    }
 }
 
 /// What happens to a row that has no match in the table.
@@ -90,7 +144,11 @@ pub enum Missing {
 
 pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     let path = read_path(section, "path");
-    let key = section.text("key");
+    let keys = read_names(section, "key");
+    if keys.iter().collect::<BTreeSet<_>>().len() < keys.len() {
+        section.report("key", "lists a column twice");
+    }
+
     let null_values = section.texts("null_values").unwrap_or_else(|| vec![String::new()]);
     let dialect = read_dialect(section);
     let mut notation = Notation::read(section);
@@ -116,7 +174,8 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     LookupTable {
         name: name.to_owned(),
         path,
-        key,
+        key: keys.first().cloned().unwrap_or_default(),
+        further_keys: keys.into_iter().skip(1).collect(),
         columns,
         null_values,
         dialect,
@@ -130,6 +189,7 @@ pub(crate) fn read_join(
     section: &mut Section<'_>,
     columns: &[Column],
     tables: &[LookupTable],
+    context: &expr::Context,
 ) -> Option<Join> {
     let name = section.text("join");
     let table = tables.iter().find(|table| table.name == name);
@@ -137,19 +197,83 @@ pub(crate) fn read_join(
         section.report("join", format!("unknown table; declare it in [tables.{name}] ({STREAM_JOIN_HINT})"));
     }
 
-    let on = section.optional_text("on").or_else(|| Some(table?.key.clone())).unwrap_or_default();
+    let on = section.has("on").then(|| read_names(section, "on"));
+    let condition = section.optional_text("when");
+    let prefix = section.optional_text("prefix").unwrap_or_default();
     let missing = section.choice("missing", &ON_MISSING);
     let table = table?.clone();
-    let Some(on) = columns.iter().find(|column| column.name == on).cloned() else {
-        section.report("on", format!("unknown column `{on}`{}", expr::available_columns(columns)));
-        return None;
-    };
 
-    for column in &table.columns {
-        if columns.iter().any(|existing| existing.name == column.name) {
-            section
-                .report("join", format!("column `{}` exists in both the table and the stream", column.name));
+    let on = on.unwrap_or_else(|| table.list_keys().into_iter().map(str::to_owned).collect());
+    let mut matched = find_matched_columns(section, &on, columns, &table)?.into_iter();
+    let on = matched.next()?;
+
+    let appended = table.list_columns(&prefix);
+    for Column { name, .. } in &appended {
+        if columns.iter().any(|existing| existing.name == *name) {
+            section.report(
+                "join",
+                format!("column `{name}` exists in both the table and the stream; set `prefix`"),
+            );
         }
     }
-    Some(Join { table, on, missing })
+
+    let output = [columns, appended.as_slice()].concat();
+    let condition = condition.and_then(|text| {
+        parse_predicate(&text, &output, context)
+            .map_err(|error| section.report("when", error.to_string()))
+            .ok()
+    });
+    Some(Join { table, on, missing, further_on: matched.collect(), condition, prefix })
+}
+
+/// Returns the stream's columns with these `names`, and checks that they fit the table's key.
+fn find_matched_columns(
+    section: &mut Section<'_>,
+    names: &[String],
+    columns: &[Column],
+    table: &LookupTable,
+) -> Option<Vec<Column>> {
+    let keys = table.list_keys();
+    if names.len() > keys.len() {
+        section.report("on", format!("has more columns than the table's key, which is {}", keys.join(", ")));
+    }
+    for key in keys.iter().skip(names.len()).filter(|key| table.find_column(key).is_none()) {
+        let message =
+            format!("has no column for the key `{key}`; add one, or list the key in the table's `columns`");
+        section.report("on", message);
+    }
+
+    // The fields of such a file would depend on how much of the key a join matches.
+    let listed = keys.iter().take(names.len()).skip(1).find(|key| table.find_column(key).is_some());
+    if !table.dialect.has_header
+        && let Some(key) = listed
+    {
+        section.report(
+            "on",
+            format!("matches the key `{key}`, so a table without a header must not list it in `columns`"),
+        );
+    }
+
+    let mut matched = Vec::new();
+    for name in names {
+        let Some(column) = columns.iter().find(|column| column.name == *name) else {
+            section.report("on", format!("unknown column `{name}`{}", expr::available_columns(columns)));
+            return None;
+        };
+        matched.push(column.clone());
+    }
+    Some(matched)
+}
+
+/// Reads a name, or a list of names.
+fn read_names(section: &mut Section<'_>, key: &str) -> Vec<String> {
+    if !section.peek(key).is_some_and(toml::Value::is_array) {
+        return vec![section.text(key)];
+    }
+
+    let names = section.texts(key).unwrap_or_default();
+    if names.is_empty() || names.iter().any(String::is_empty) {
+        section.report(key, "must list at least one column, and no empty name");
+    }
+    names
 }

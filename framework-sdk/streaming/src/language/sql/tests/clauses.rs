@@ -129,7 +129,7 @@ fn clauses_without_a_translation_are_errors() {
         ("SELECT * FROM source JOIN clicks USING (late)", "Spark or Flink"),
         ("SELECT * FROM source a, source b", "Spark or Flink"),
         ("SELECT * FROM source WHERE late IN (SELECT late FROM source)", "Spark or Flink"),
-        ("SELECT * FROM source JOIN carriers ON carrier = code AND late", "the only supported condition"),
+        ("SELECT * FROM source JOIN carriers ON carrier = code OR late", "rows are found by key"),
         ("SELECT * FROM source FULL JOIN carriers ON carrier = code", "only JOIN and LEFT JOIN"),
         ("SELECT code FROM source LEFT JOIN carriers ON carrier = code", "after a LEFT JOIN"),
         ("SELECT * FROM source OFFSET 1", "`OFFSET`"),

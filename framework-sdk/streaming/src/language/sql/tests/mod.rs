@@ -168,7 +168,7 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
         ("SELECT name FROM source RIGHT JOIN carriers ON carrier = code".to_owned(), "`RIGHT JOIN carriers`"),
         (
             "SELECT name FROM source JOIN carriers ON carrier = name".to_owned(),
-            "`JOIN carriers`: the only supported condition is ON",
+            "`JOIN carriers`: rows are found by key",
         ),
         (
             "SELECT a.late FROM source a JOIN source b ON a.late = b.late".to_owned(),

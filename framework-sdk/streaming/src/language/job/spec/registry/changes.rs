@@ -274,11 +274,17 @@ impl Job {
                     projections.iter().map(|own| (own.output.name.clone(), trace(&own.input))).collect()
                 }
                 Operator::Join(join) => {
-                    lineage.computed.extend(trace(&join.on.name));
+                    let inputs: BTreeSet<usize> =
+                        join.list_inputs(&columns).into_iter().flat_map(trace).collect();
+                    lineage.computed.extend(inputs.iter().copied());
                     if join.missing == Missing::Drop {
-                        lineage.drops.push(("inner join", trace(&join.on.name)));
+                        lineage.drops.push(("inner join", inputs.clone()));
+                    } else if join.fans_out() {
+                        lineage.drops.push(("join", inputs.clone()));
                     }
-                    join.table.columns.iter().map(|own| (own.name.clone(), trace(&join.on.name))).collect()
+
+                    let origin = if join.fans_out() { BTreeSet::new() } else { inputs };
+                    join.list_outputs().into_iter().map(|own| (own.name, origin.clone())).collect()
                 }
                 Operator::Split(split) => {
                     lineage.drops.push(("split", trace(&split.column)));
