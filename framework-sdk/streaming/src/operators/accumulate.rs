@@ -14,7 +14,7 @@ use self::interval_sum::IntervalSum;
 use self::moments::Moments;
 use super::float_sum::FloatSum;
 use super::groups::DistinctValues;
-use super::sort::SortBuffer;
+use super::sort::{SortBuffer, TopRows};
 use crate::language::job::{AggregateFunction, AggregateValue, Correction, Rules};
 use crate::language::value::{self, Type, Value};
 
@@ -56,6 +56,8 @@ pub(crate) enum Accumulator {
     List(Vec<(Value, Value)>),
     /// The rows of a job that sorts without aggregating.
     Rows(Box<SortBuffer>),
+    /// The records that `aggregate.rows` keeps.
+    TopRows(Box<TopRows>),
 }
 
 impl Accumulator {
@@ -110,6 +112,7 @@ impl Accumulator {
                 | Self::MaxBy(_)
                 | Self::List(_)
                 | Self::Rows(_)
+                | Self::TopRows(_)
         )
     }
 
@@ -209,6 +212,7 @@ impl Accumulator {
                 }
             }
             (Self::List(a), Self::List(b)) => a.extend_from_slice(b),
+            (Self::TopRows(a), Self::TopRows(b)) => _ = a.merge(TopRows::clone(b)),
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
             _ => return Err(Overflow),
@@ -237,6 +241,7 @@ impl Accumulator {
             Self::MinBy(Some(best)) | Self::MaxBy(Some(best)) => pair(best),
             Self::List(list) => list.iter().map(pair).sum(),
             Self::Rows(rows) => rows.memory_bytes(),
+            Self::TopRows(rows) => rows.memory_bytes(),
             _ => 0,
         }
     }
@@ -276,7 +281,7 @@ impl Accumulator {
             Self::Intervals(sum) => sum.result(is_average)?,
             Self::MinBy(best) | Self::MaxBy(best) => best.as_ref().map_or(Value::Null, |best| best.1.clone()),
             Self::List(list) => join(sort_list(list, spec), spec, scale),
-            Self::Rows(_) => return Err(Overflow),
+            Self::Rows(_) | Self::TopRows(_) => return Err(Overflow),
         };
 
         Ok(round_to_column(value, scale))

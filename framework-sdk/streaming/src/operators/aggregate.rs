@@ -17,6 +17,7 @@
 mod group_cache;
 
 use std::iter;
+use std::sync::Arc;
 
 pub(crate) use self::group_cache::GroupCache;
 use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average, round_to_column};
@@ -26,7 +27,7 @@ use super::groups::{Group, GroupLayout, GroupTable, InputColumns};
 use super::output::OutputOperators;
 use super::pipeline::locate_precisely;
 use super::sliding_windows::{SlidingWindows, has_panes};
-use super::sort::Sorter;
+use super::sort::{RecordRanker, Sorter};
 use crate::language::job::{
     Aggregate, AggregateFunction, AggregateValue, Correction, Job, Rules, Selection, TimeFormat, Window,
 };
@@ -92,7 +93,7 @@ pub(crate) struct Aggregator {
     precise_keys: Vec<usize>,
     /// The positions of the keys that are stored as match keys.
     spelled_keys: Vec<usize>,
-    /// One for each value, and then one for each of `spelled_keys`.
+    /// One for each value, then one for each of `spelled_keys`, and then one for `ranker`.
     inputs: Vec<InputColumns>,
     /// The units per one in which each value accumulates exact numbers.
     scales: Vec<i128>,
@@ -108,6 +109,9 @@ pub(crate) struct Aggregator {
     max_ahead_ms: Option<i64>,
     /// Set if the job sorts without aggregating.
     sorter: Option<Sorter>,
+    ranker: Option<Arc<RecordRanker>>,
+    /// The length of [`Aggregate::list_ranked_columns`].
+    ranked_columns: usize,
     output: OutputOperators,
 }
 
@@ -133,8 +137,9 @@ impl PreciseTime {
             use AggregateFunction::{First, Last, StringAgg};
             matches!(value.function, First | Last | StringAgg)
         };
-        (job.rules.applies(Correction::CompactState) && spec.values.iter().any(is_ordered))
-            .then_some(Self { column, ticks_per_ms })
+        (job.rules.applies(Correction::CompactState)
+            && (spec.rows.is_some() || spec.values.iter().any(is_ordered)))
+        .then_some(Self { column, ticks_per_ms })
     }
 }
 
@@ -183,11 +188,19 @@ impl Aggregator {
             let value = &spec.values[*position];
             value.output.is_decimal() && (is_average(value) || is_precise(inputs[*position].value))
         };
-        let only_writes_values = spec.selection.expressions.is_empty() && job.order.is_none();
+        let only_writes_values =
+            spec.selection.expressions.is_empty() && spec.rank.is_none() && job.order.is_none();
         let (rounded, unrounded): (Vec<usize>, Vec<usize>) =
             (0..spec.values.len()).filter(is_rounded).partition(|_| only_writes_values);
-        let ratios: Vec<usize> =
+        let mut ratios: Vec<usize> =
             precise_keys.iter().copied().chain(unrounded.iter().map(|value| keys.len() + value)).collect();
+
+        let ranker =
+            spec.rows.as_ref().map(|rows| Arc::new(RecordRanker::new(rows, &columns, &precise_inputs)));
+        if let Some(ranker) = &ranker {
+            inputs.push(InputColumns { value: None, by: None });
+            ratios.extend(ranker.precise.iter().map(|column| keys.len() + column));
+        }
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));
 
         let follows_clock = job.source.event_time.as_ref().is_some_and(|time| !time.allow_future);
@@ -212,6 +225,8 @@ impl Aggregator {
             precise_time: PreciseTime::find(job, &spec),
             max_ahead_ms,
             sorter,
+            ranker,
+            ranked_columns: spec.list_ranked_columns().len(),
             output: output.unwrap_or_default(),
             spec,
         })
@@ -220,7 +235,13 @@ impl Aggregator {
     /// Returns the indices of the columns whose values can reach the output.
     pub(crate) fn input_columns(&self) -> impl Iterator<Item = usize> {
         let sorted = self.sorter.iter().flat_map(Sorter::output_columns);
-        self.keys.iter().chain(sorted).copied().chain(self.inputs.iter().filter_map(|input| input.value))
+        let kept = self.ranker.iter().flat_map(|ranker| &ranker.stored);
+        self.keys
+            .iter()
+            .chain(sorted)
+            .chain(kept)
+            .copied()
+            .chain(self.inputs.iter().filter_map(|input| input.value))
     }
 
     /// Returns the event time of a source record in the unit that [`Self::observe`] takes, unless that is milliseconds.
@@ -318,9 +339,12 @@ impl Aggregator {
             None => self.spec.values.iter().map(|value| Accumulator::empty(value, self.rules)).collect(),
         };
         accumulators.extend(self.spelled_keys.iter().map(|_| Accumulator::First(None)));
+        accumulators
+            .extend(self.ranker.iter().map(|ranker| Accumulator::TopRows(Box::new(ranker.empty.clone()))));
 
         let mut layout = GroupLayout::new(self.keys.len(), accumulators, self.has_sessions());
         layout.precise_values = self.precise_values;
+        layout.ranker.clone_from(&self.ranker);
         layout.has_panes = self.sliding_windows().is_some();
         for (position, value) in self.spec.values.iter().enumerate() {
             if value.function == AggregateFunction::Sum {
@@ -399,7 +423,7 @@ impl Aggregator {
         Some(cutoff_ms)
     }
 
-    /// Passes the row of a group to `emit`, or the rows that it holds if the job only sorts. `row` is a buffer.
+    /// Passes the row of a group to `emit`, or the rows that it holds for a sort or a ranking. `row` is a buffer.
     #[inline]
     pub(super) fn emit_group<E>(
         &self,
@@ -411,7 +435,16 @@ impl Aggregator {
     ) -> Result<(), E> {
         let Some(sorter) = &self.sorter else {
             self.fill_row(layout, group, row).map_err(to_error)?;
-            return emit(row);
+            let Some(ranker) = &self.ranker else { return emit(row) };
+
+            let first = self.keys.len() + if self.is_running() { 0 } else { 2 };
+            return layout.with_accumulator(group, self.spelled_keys.len(), |accumulator| {
+                let Accumulator::TopRows(top) = accumulator else { return Err(to_error(Overflow)) };
+                top.list_rows().zip(1..).try_for_each(|(record, number)| {
+                    ranker.restore(record.map_err(to_error)?, number, &mut row[first..]).map_err(to_error)?;
+                    emit(row)
+                })
+            });
         };
 
         layout.with_accumulator(group, 0, |accumulator| {
@@ -421,7 +454,7 @@ impl Aggregator {
     }
 
     /// Overwrites `row`, which is empty or an earlier row, with the columns of a group and then the dividend and the
-    /// divisor of each unrounded key and value.
+    /// divisor of each unrounded key and value. It only makes room for the columns of a ranking.
     pub(crate) fn fill_row(
         &self,
         layout: &GroupLayout,
@@ -430,8 +463,12 @@ impl Aggregator {
     ) -> Result<(), Overflow> {
         let bounds = if self.is_running() { 0 } else { 2 };
         let value_count = self.spec.values.len();
-        let ratio_count = self.precise_keys.len() + self.unrounded.len();
-        row.resize(bounds + self.keys.len() + value_count + 2 * ratio_count, Value::Null);
+        let kept_ratios = self.ranker.as_ref().map_or(0, |ranker| ranker.precise.len());
+        let ratio_count = self.precise_keys.len() + self.unrounded.len() + kept_ratios;
+        row.resize(
+            bounds + self.keys.len() + value_count + self.ranked_columns + 2 * ratio_count,
+            Value::Null,
+        );
 
         // The end of a calendar window is costly, so it is computed once per window.
         if bounds > 0 && (self.has_sessions() || row[0] != Value::Time(group.start_ms)) {
@@ -445,7 +482,7 @@ impl Aggregator {
             keys[*key] = layout.with_accumulator(group, position, Accumulator::to_timed_value);
         }
 
-        let (values, ratios) = values.split_at_mut(value_count);
+        let (values, ratios) = values.split_at_mut(value_count + self.ranked_columns);
         let (key_ratios, ratios) = ratios.split_at_mut(2 * self.precise_keys.len());
         for (key, ratio) in self.precise_keys.iter().zip(key_ratios.chunks_exact_mut(2)) {
             ratio[0] = keys[*key].clone();
@@ -487,6 +524,8 @@ fn plan_sole_group() -> Aggregate {
         keys: Vec::new(),
         values: Vec::new(),
         selection: Selection::default(),
+        rows: None,
+        rank: None,
     }
 }
 

@@ -1,14 +1,17 @@
-//! The operators that follow an aggregation in the driver: `having`, `top`, `filter`, `select` and `[order]`.
+//! The operators that follow an aggregation in the driver: `having`, `top` or `rank`, `filter`, `select` and `[order]`.
 //!
 //! Their expressions see an average, and a computed decimal as a key or aggregated, before it is rounded: such a value
 //! stands for the quotient of two extra columns of the group's row.
 
+mod group_ranker;
+
 use std::fmt::Write as _;
 
+use self::group_ranker::GroupRanker;
 use super::sort::{SortBuffer, Sorter};
 use super::zeroed::ZeroedColumns;
 use crate::language::job::expr::{Context, EvalError, parser, quote_name};
-use crate::language::job::{Aggregate, Correction, Expr, Job, Term};
+use crate::language::job::{Aggregate, Correction, Expr, Job, Term, Window};
 use crate::language::value::{Column, Type, Value};
 
 /// Receives the results of a [`GroupSelector`].
@@ -54,6 +57,7 @@ pub(crate) struct OutputOperators {
     top: Option<(usize, Term)>,
     /// The rank before it is rounded, if it is a decimal that has more digits.
     precise_rank: Option<Term>,
+    ranker: Option<GroupRanker>,
     filter: Option<Expr>,
     select: Vec<(String, Term)>,
     sorter: Option<Sorter>,
@@ -68,7 +72,7 @@ impl OutputOperators {
     /// `unrounded` lists the columns, counted from the first key, whose dividend and divisor follow those of a group.
     pub(super) fn new(job: &Job, aggregate: &Aggregate, unrounded: &[usize]) -> Self {
         let columns = aggregate.group_columns(job.pipeline_columns());
-        let first_key = columns.len() - aggregate.values.len() - aggregate.keys.len();
+        let first_key = if matches!(aggregate.window, Window::Running { .. }) { 0 } else { 2 };
         let scope = Scope::new(job, &columns, first_key, unrounded);
         let selection = &aggregate.selection;
         let texts = &selection.expressions;
@@ -91,6 +95,7 @@ impl OutputOperators {
             Some(text) if is_exact => scope.parse_unrounded(text),
             _ => None,
         };
+        let ranker = aggregate.rank.as_ref().map(|rank| GroupRanker::new(rank, &scope, first_key));
         let filter = texts.filter.as_ref().map(|text| scope.parse_predicate(text));
         let select = texts.select.iter().map(|(column, text)| (column.name.clone(), scope.parse_term(text)));
         let select = select.collect();
@@ -118,7 +123,19 @@ impl OutputOperators {
             .chain(floats)
             .collect();
         let zeroed = ZeroedColumns::default();
-        Self { columns, having, top, precise_rank, filter, select, sorter, precise_keys, rounded, zeroed }
+        Self {
+            columns,
+            having,
+            top,
+            precise_rank,
+            ranker,
+            filter,
+            select,
+            sorter,
+            precise_keys,
+            rounded,
+            zeroed,
+        }
     }
 
     /// Returns a selector for the groups of the batch that was planned at `batch_time_ms`.
@@ -137,6 +154,9 @@ impl OutputOperators {
         for term in selected.chain(rank).chain(&mut operators.precise_rank).chain(&mut operators.precise_keys)
         {
             term.set_batch_time(batch_time_ms);
+        }
+        if let Some(ranker) = &mut operators.ranker {
+            ranker.set_batch_time(batch_time_ms);
         }
 
         let sorted = operators.sorter.as_ref().map(Sorter::new_buffer);
@@ -229,6 +249,9 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
             Err(error) => return self.output.reject(operators.describe("having", &error, group)),
         }
 
+        if operators.ranker.is_some() {
+            return self.push_ranked(group);
+        }
         let Some((count, rank)) = &operators.top else { return self.write(group) };
         let count = *count;
         let rank = match rank.evaluate_total(group) {
@@ -260,7 +283,23 @@ impl<O: GroupOutput> GroupSelector<'_, O> {
         Ok(())
     }
 
+    fn push_ranked(&mut self, group: &[Value]) -> Result<(), O::Error> {
+        if self.operators.ranker.as_ref().is_some_and(|ranker| !ranker.is_in_window(group)) {
+            self.flush_window()?;
+        }
+        if let Some(ranker) = &mut self.operators.ranker
+            && let Err(error) = ranker.add(group)
+        {
+            return self.output.reject(self.operators.describe("rank", &error, group));
+        }
+        Ok(())
+    }
+
     fn flush_window(&mut self) -> Result<(), O::Error> {
+        if let Some(ranker) = &mut self.operators.ranker {
+            return ranker.take_rows().try_for_each(|group| self.write(&group));
+        }
+
         self.rank();
         std::mem::take(&mut self.best).iter().try_for_each(|(_, group)| self.write(group))
     }

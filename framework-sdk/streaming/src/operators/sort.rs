@@ -3,8 +3,11 @@
 //! A row is kept as two byte strings: a *normalized key*, whose byte order is the order of the rows, and its encoded
 //! values. With a limit, a buffer holds at most twice the rows that can still be written.
 
+mod top_rows;
+
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::top_rows::{RecordRanker, TopRows};
 use super::Overflow;
 use super::pipeline::index_of;
 use crate::language::job::{Order, SortKey};
@@ -144,7 +147,7 @@ fn to_usize(count: u64) -> usize {
 }
 
 /// Appends the normalized form of a value. No form is a prefix of another one in the same column.
-fn write_normalized(value: &Value, key: &SortKey, out: &mut Vec<u8>) {
+pub(super) fn write_normalized(value: &Value, key: &SortKey, out: &mut Vec<u8>) {
     out.push((value.is_null() != key.nulls_first).into());
     let start = out.len();
     match value {

@@ -57,7 +57,8 @@ impl Job {
             (Some(aggregate), _) => {
                 let values = aggregate.values.iter();
                 let columns = values.flat_map(|value| value.column.iter().chain(value.order_column()));
-                columns.map(|column| &column.name).chain(&aggregate.keys).collect()
+                let ranked = aggregate.rows.iter().flat_map(|rows| rows.list_inputs());
+                columns.map(|column| &column.name).chain(&aggregate.keys).chain(ranked).collect()
             }
             (None, Some(order)) => order.by.iter().map(|key| &key.column).collect(),
             (None, None) => Vec::new(),
@@ -167,7 +168,9 @@ impl Job {
         match &self.aggregate {
             Some(aggregate) if self.deduplicate.is_none() => {
                 let mut orders = aggregate.values.iter().filter_map(|value| value.order_column());
-                aggregate.keys.iter().any(|key| key == name) || orders.any(|column| column.name == name)
+                let ranked = aggregate.rows.iter().flat_map(|rows| rows.list_inputs());
+                aggregate.keys.iter().chain(ranked).any(|key| key == name)
+                    || orders.any(|column| column.name == name)
             }
             _ => true,
         }

@@ -52,9 +52,15 @@ impl Job {
             let values: Vec<String> = aggregate.values.iter().map(AggregateValue::describe).collect();
             let by =
                 if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
-            add("aggregate", format!("{} by {by}", values.join(", ")).trim_start().to_owned());
+            match &aggregate.rows {
+                Some(rows) => add("rows", rows.ranking.describe("record", &aggregate.keys)),
+                None => add("aggregate", format!("{} by {by}", values.join(", ")).trim_start().to_owned()),
+            }
             if aggregate.selection.having.is_some() {
                 add("having", self.text_of(|job| job.get("aggregate")?.get("having")));
+            }
+            if let Some(rank) = &aggregate.rank {
+                add("rank", rank.ranking.describe("group", &rank.partition));
             }
             for (part, text) in
                 aggregate.selection.describe(&aggregate.group_columns(self.pipeline_columns()))

@@ -18,7 +18,7 @@ pub use self::conflict::Conflict;
 use self::lineage::Lineage;
 use super::explain::{describe_columns, describe_window, format_millis};
 use super::expr::parser::parse_term;
-use super::{Aggregate, AggregateValue, Job, Window, topology};
+use super::{Aggregate, AggregateValue, Job, SortKey, TopRecords, Window, topology};
 use crate::language::digest::hex_sha256;
 use crate::language::value::Column;
 
@@ -39,7 +39,7 @@ const KEYS: &str = "aggregate.keys";
 const DEDUPLICATION_KEYS: &str = "deduplicate.keys";
 
 /// The parts of the topology that [`Signature::of`] describes by their meaning. Any other part must stay as it is.
-const DESCRIBED_PARTS: [&str; 18] = [
+const DESCRIBED_PARTS: [&str; 19] = [
     "format",
     "generator",
     "kafka",
@@ -52,6 +52,7 @@ const DESCRIBED_PARTS: [&str; 18] = [
     "window",
     "keys",
     "values",
+    "rows",
     "sink_format",
     "sink",
     "deduplicate",
@@ -234,6 +235,25 @@ impl Signature {
         }
         for value in &aggregate.values {
             self.add(VALUES, describe_value(value, lineage));
+        }
+        if let Some(rows) = &aggregate.rows {
+            self.add_top_records(rows, lineage);
+        }
+    }
+
+    fn add_top_records(&mut self, rows: &TopRecords, lineage: &Lineage) {
+        self.add("aggregate.rows.n", Fact::named(&rows.ranking.count.to_string()));
+        self.add("aggregate.rows.ties", Fact::named(to_json(&rows.ties).trim_matches('"')));
+        for key in &rows.ranking.by {
+            let input = lineage.column(&key.column);
+            let identity = to_json(&SortKey { column: input.digest, ..*key });
+            self.add(
+                "aggregate.rows.by",
+                Fact::new(&identity, SortKey { column: input.text, ..*key }.describe()),
+            );
+        }
+        for column in &rows.columns {
+            self.add("aggregate.rows.columns", lineage.column(&column.name));
         }
     }
 

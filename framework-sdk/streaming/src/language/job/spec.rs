@@ -302,6 +302,7 @@ pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>
     }
     output.extend(aggregate.keys.iter().filter_map(|key| columns.iter().find(|c| c.name == *key).cloned()));
     output.extend(aggregate.values.iter().map(|v| Column { name: v.name.clone(), kind: v.output }));
+    output.extend(aggregate.list_ranked_columns());
     aggregate.selection.apply_schema(output)
 }
 

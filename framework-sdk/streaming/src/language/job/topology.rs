@@ -48,6 +48,8 @@ struct Topology<'a> {
     expire_after_ms: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     order: Option<&'a Order>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rows: Option<&'a super::TopRecords>,
     /// The result of [`describe_decoding`] for each column that has one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     decoding: BTreeMap<&'a str, String>,
@@ -187,6 +189,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
         expire_after_ms,
         order: job.order.as_ref(),
+        rows: job.aggregate.as_ref().and_then(|a| a.rows.as_deref()),
         decoding: (source.columns.iter().enumerate())
             .filter_map(|(index, column)| Some((column.name.as_str(), describe_decoding(source, index)?)))
             .collect(),

@@ -346,10 +346,7 @@ impl<'a> Binder<'a> {
     fn bind_function(self, function: &ast::Function) -> Result<Scalar, JobError> {
         let name = normalize_object(&function.name)?;
         if function.over.is_some() {
-            return Err(unsupported(
-                "OVER",
-                "use GROUP BY with a window; only QUALIFY takes row_number() OVER (…)",
-            ));
+            return self.bind_row_number(function, &name);
         }
         // The parser takes names such as `user` for functions without parentheses.
         if matches!(function.args, FunctionArguments::None) {

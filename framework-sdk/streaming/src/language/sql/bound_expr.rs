@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use super::literal::Interval;
 use super::relation::Field;
+use super::row_number::Direction;
 use super::unsupported;
 use crate::language::job::JobError;
 use crate::language::job::expr::cast::CastTarget;
@@ -86,6 +87,8 @@ pub(super) enum Node {
     Window(&'static str),
     /// `window_start` or `window_end`.
     WindowBound(&'static str),
+    /// `row_number() OVER (…)`. The operands are the partition, and then a sort key for each direction.
+    RowNumber(Vec<Direction>),
 }
 
 /// Operator precedence, lowest first. An expression of lower precedence than its context needs parentheses.
@@ -264,6 +267,12 @@ impl Scalar {
                 return Err(unsupported(
                     name,
                     "an aggregate is allowed only in the SELECT list and in HAVING, and cannot be nested",
+                ));
+            }
+            Node::RowNumber(_) => {
+                return Err(unsupported(
+                    "row_number",
+                    "allowed only in the SELECT list and in QUALIFY, and cannot be nested",
                 ));
             }
             Node::Window(name) | Node::WindowBound(name) => {

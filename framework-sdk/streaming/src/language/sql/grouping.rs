@@ -17,17 +17,19 @@ use super::literal::Interval;
 use super::order::Ordering;
 use super::output::{Aggregation, Output, divide_sums};
 use super::relation::{Item, Relation, make_unique};
+use super::row_number::RowNumber;
+use super::top_records::RankedSelect;
 use super::{build_table, unsupported, window};
 use crate::language::job::JobError;
 use crate::language::value::Type;
 
 /// The bound items of `GROUP BY`.
 #[derive(Default)]
-struct Grouping {
-    keys: Vec<Scalar>,
+pub(super) struct Grouping {
+    pub(super) keys: Vec<Scalar>,
     /// The call of the window function, and the job's `window` section.
-    window: Option<(Scalar, Table)>,
-    expire_after: Option<Interval>,
+    pub(super) window: Option<(Scalar, Table)>,
+    pub(super) expire_after: Option<Interval>,
 }
 
 /// The columns of a group, each with the expression over the input that it stands for.
@@ -61,13 +63,17 @@ pub(super) fn plan(
     let having =
         select.having.as_ref().map(|condition| columns.rebase(&binder.bind(condition)?, Some(items)));
     let having = having.transpose()?;
-    let top = match &select.qualify {
-        Some(condition) => {
-            let (rank, count) = bind_top(condition, binder, &grouping)?;
-            Some((columns.rebase(&rank, Some(items))?, count))
+
+    // What `aggregate.top` can express keeps that translation.
+    let is_numbered = items.iter().any(|item| item.value.has_row_number());
+    let mut top = None;
+    let mut qualify = None;
+    if let Some(condition) = &select.qualify {
+        match bind_top(condition, binder, &grouping) {
+            Some((rank, count)) if !is_numbered => top = Some((columns.rebase(&rank, Some(items))?, count)),
+            _ => qualify = Some(columns.rebase(&binder.bind(condition)?, Some(items))?),
         }
-        None => None,
-    };
+    }
     let ordering = ordering.rewrite(&mut |key| columns.rebase(key, Some(items)))?;
 
     // A job needs a key or a value, even if only the window is selected.
@@ -88,12 +94,17 @@ pub(super) fn plan(
 
     let mut job_keys = compute_inputs(input, inputs)?;
     job_keys.extend(grouping.window.map(|(_, section)| ("window".to_owned(), section.into())));
-    let aggregation = Aggregation { job_keys, section, having, filter: None, integer_sums };
-    Output::create(base, Some(aggregation), &selected, ordering)
+    let aggregation = Aggregation { job_keys, section, having, integer_sums, ..Aggregation::default() };
+    let Some(number) = RowNumber::find(&selected, qualify.as_ref())? else {
+        return Output::create(base, Some(aggregation), &selected, ordering);
+    };
+
+    let output = Box::new(Output::new(base.clone(), Some(aggregation)));
+    RankedSelect { number, items: selected, qualify, ordering }.plan_groups(base, output)
 }
 
 /// Returns the job's keys before the aggregation, which make `inputs` available.
-fn compute_inputs(mut relation: Relation, mut inputs: Vec<Item>) -> Result<Table, JobError> {
+pub(super) fn compute_inputs(mut relation: Relation, mut inputs: Vec<Item>) -> Result<Table, JobError> {
     // A job deduplicates after its operators. Computing the inputs first gives the same rows if the keys are kept.
     let mut distinct = relation.distinct.take();
     for key in distinct.iter_mut().flat_map(|distinct| &mut distinct.keys) {
@@ -115,7 +126,7 @@ impl Grouping {
         let keys = match group_by {
             GroupByExpr::All(_) => items
                 .iter()
-                .filter(|item| !item.value.has_aggregate())
+                .filter(|item| !item.value.has_aggregate() && !item.value.has_row_number())
                 .map(|item| item.value.clone())
                 .collect(),
             GroupByExpr::Expressions(exprs, _) => exprs
@@ -131,7 +142,7 @@ impl Grouping {
         Ok(grouping)
     }
 
-    fn add(&mut self, key: Scalar, input: &Relation, is_finite: bool) -> Result<(), JobError> {
+    pub(super) fn add(&mut self, key: Scalar, input: &Relation, is_finite: bool) -> Result<(), JobError> {
         let bins_other_time = |time: &Scalar| is_finite && !window::is_event_time(time, &input.fields);
         match (&key.node, key.as_call("expire_after")) {
             _ if self.is_window(&key) => {}
@@ -173,7 +184,7 @@ impl Grouping {
     }
 
     /// Returns the index of the window's bound that `value` is.
-    fn find_bound(&self, value: &Scalar) -> Option<usize> {
+    pub(super) fn find_bound(&self, value: &Scalar) -> Option<usize> {
         let (call, _) = self.window.as_ref()?;
         match value.node {
             Node::WindowBound(name) => window::BOUNDS.iter().position(|bound| *bound == name),
@@ -182,11 +193,14 @@ impl Grouping {
     }
 
     fn uses_window(&self, value: &Scalar) -> bool {
+        if matches!(value.node, Node::RowNumber(_)) {
+            return false;
+        }
         self.is_window(value) || value.operands.iter().any(|operand| self.uses_window(operand))
     }
 
     /// Returns the window's bounds, in output order.
-    fn list_bounds(&self) -> Vec<Item> {
+    pub(super) fn list_bounds(&self) -> Vec<Item> {
         let bounds = if self.window.is_some() { &window::BOUNDS[..] } else { &[] };
         bounds
             .iter()
@@ -355,7 +369,7 @@ fn translate_aggregate(item: &Item, relation: &Relation, inputs: &mut Vec<Item>)
 }
 
 /// Adds `value` to `inputs` unless it is there, and returns its name: that of its column, or `name` if it is computed.
-fn add_input(value: &Scalar, name: &str, relation: &Relation, inputs: &mut Vec<Item>) -> String {
+pub(super) fn add_input(value: &Scalar, name: &str, relation: &Relation, inputs: &mut Vec<Item>) -> String {
     let projected = relation.as_projected(value);
     let is_same = |item: &&Item| {
         item.value == *value || projected.is_some() && relation.as_projected(&item.value) == projected
@@ -370,37 +384,30 @@ fn add_input(value: &Scalar, name: &str, relation: &Relation, inputs: &mut Vec<I
     name
 }
 
-/// Returns what `QUALIFY` ranks by, and the number of groups that it keeps.
-fn bind_top(condition: &Expr, binder: Binder<'_>, grouping: &Grouping) -> Result<(Scalar, i64), JobError> {
-    let usage = || {
-        let form = "row_number() OVER (PARTITION BY window_start ORDER BY <expression> DESC) <= n";
-        unsupported("QUALIFY", format!("requires a window in GROUP BY, and the form {form}"))
-    };
-
-    let Expr::BinaryOp { left, op, right } = strip_parentheses(condition) else { return Err(usage()) };
-    let (partition, order) = read_row_number(left).ok_or_else(usage)?;
-    let Node::Number(limit) = binder.bind(right)?.node else { return Err(usage()) };
+/// Returns what `QUALIFY` ranks by and the number of groups that it keeps, if it has the form of `aggregate.top`:
+/// `row_number() OVER (PARTITION BY window_start ORDER BY key DESC) <= n`.
+fn bind_top(condition: &Expr, binder: Binder<'_>, grouping: &Grouping) -> Option<(Scalar, i64)> {
+    let Expr::BinaryOp { left, op, right } = strip_parentheses(condition) else { return None };
+    let (partition, order) = read_row_number(left)?;
+    let Node::Number(limit) = binder.bind(right).ok()?.node else { return None };
     let count = match (op, limit.parse::<i64>()) {
         (BinaryOperator::LtEq, Ok(count)) | (BinaryOperator::Eq, Ok(count @ 1)) => count,
         (BinaryOperator::Lt, Ok(limit)) => limit.saturating_sub(1),
-        _ => return Err(usage()),
+        _ => return None,
     };
 
     // A number in `OVER` is a constant, not a position.
-    let bind = |expr: &Expr| {
-        if matches!(strip_parentheses(expr), Expr::Value(_)) {
-            Err(usage())
-        } else {
-            binder.bind_sort_key(expr)
-        }
+    let bind = |expr: &Expr| match strip_parentheses(expr) {
+        Expr::Value(_) => None,
+        _ => binder.bind_sort_key(expr).ok(),
     };
     for expr in partition {
         if !grouping.is_window(&bind(expr)?) {
-            return Err(usage());
+            return None;
         }
     }
 
-    Ok((bind(order)?, count))
+    Some((bind(order)?, count))
 }
 
 /// Returns the partition and the sort key of `row_number() OVER (PARTITION BY … ORDER BY key DESC)`.

@@ -11,6 +11,8 @@
 //! lookup.rs      the keys and the condition of a lookup join
 //! grouping.rs    GROUP BY, HAVING and QUALIFY
 //! window.rs      the window functions of GROUP BY
+//! row_number.rs  row_number() OVER (…), and the conditions that limit it
+//! top_records.rs the SELECT that ranks records
 //! order.rs       ORDER BY, LIMIT and OFFSET
 //! output.rs      the queries that follow an aggregation or a sort
 //! names.rs       the names of columns without AS
@@ -37,10 +39,12 @@ mod order;
 mod output;
 mod query;
 mod relation;
+mod row_number;
 mod sql_type;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod top_records;
 mod unnest;
 mod window;
 

@@ -7,7 +7,10 @@ use toml::{Table, Value};
 
 use super::bound_expr::{Node, Precedence, Scalar};
 use super::order::Ordering;
-use super::relation::{Item, Relation};
+use super::relation::{Item, Relation, make_unique};
+use super::row_number::{PendingRanking, Ranked, RowNumber, reject_second_ranking};
+use super::top_records::RankedSelect;
+use super::window::BOUNDS;
 use super::{build_table, unsupported};
 use crate::language::job::JobError;
 use crate::language::value::{Column, Type};
@@ -26,7 +29,7 @@ pub(super) struct Output {
 }
 
 /// An aggregation, without what follows it.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Aggregation {
     /// The job's keys up to `aggregate`.
     pub(super) job_keys: Table,
@@ -36,9 +39,54 @@ pub(super) struct Aggregation {
     pub(super) filter: Option<Scalar>,
     /// The fields that are sums of integers.
     pub(super) integer_sums: Vec<usize>,
+    pub(super) ranking: Option<PendingRanking>,
+}
+
+impl Aggregation {
+    /// Adds a condition over the groups, which applies after all earlier clauses.
+    pub(super) fn add_condition(&mut self, condition: Scalar) {
+        let condition = match &mut self.ranking {
+            Some(ranking) => ranking.take_limits(&condition),
+            None => Some(condition),
+        };
+
+        let ranks_groups = self.section.contains_key("top")
+            || self.ranking.as_ref().is_some_and(|ranking| ranking.ranked == Ranked::Groups);
+        let earlier = if ranks_groups { &mut self.filter } else { &mut self.having };
+        *earlier = Scalar::conjoin(earlier.take().into_iter().chain(condition).collect());
+    }
+}
+
+impl RankedSelect {
+    /// Ranks the rows of `output`, which was taken from `relation`.
+    pub(super) fn plan_groups(
+        mut self,
+        mut relation: Relation,
+        mut output: Box<Output>,
+    ) -> Result<Relation, JobError> {
+        output.rank_groups(&self.number)?;
+        let field = relation.fields.len();
+        relation.add_column(&make_unique("row_number", |name| relation.has_column(name)), Type::Int);
+        let call = self.number.call.clone();
+        self.rebase(&mut |part| (*part == call).then_some(field));
+
+        if let Some(condition) = &self.qualify {
+            output.filter(condition)?;
+        }
+        output.sort(self.ordering)?;
+        relation.output = Some(output);
+        relation.select(&self.items)?;
+        Ok(relation)
+    }
 }
 
 impl Output {
+    /// Returns the output that has all columns of `base` in scope.
+    pub(super) fn new(base: Relation, aggregation: Option<Aggregation>) -> Self {
+        let items = (0..base.fields.len()).map(|index| base.select_field(index)).collect();
+        Self { base, aggregation, items, ordering: Ordering::default() }
+    }
+
     /// Returns the relation of `items`, which like `ordering` are over `base`.
     pub(super) fn create(
         base: Relation,
@@ -46,12 +94,11 @@ impl Output {
         items: &[Item],
         ordering: Ordering,
     ) -> Result<Relation, JobError> {
-        let all = (0..base.fields.len()).map(|index| base.select_field(index)).collect();
         let mut relation = Relation::default();
         relation.fields.clone_from(&base.fields);
         relation.columns.clone_from(&base.columns);
 
-        let mut output = Self { base, aggregation, items: all, ordering: Ordering::default() };
+        let mut output = Self::new(base, aggregation);
         output.sort(ordering)?;
         relation.output = Some(Box::new(output));
         relation.select(items)?;
@@ -60,7 +107,11 @@ impl Output {
 
     /// Returns the error for a clause that cannot follow.
     pub(super) fn reject(&self, part: &str) -> JobError {
-        let inner = if self.aggregation.is_some() { "GROUP BY" } else { "LIMIT" };
+        let inner = match &self.aggregation {
+            Some(Aggregation { ranking: Some(_), .. }) => "row_number()",
+            Some(_) => "GROUP BY",
+            None => "LIMIT",
+        };
         let reason = format!(
             "cannot follow the {inner} of a subquery; an outer query can only filter, select and sort its rows"
         );
@@ -92,12 +143,47 @@ impl Output {
             _ => return Err(unsupported("WHERE", "cannot follow the LIMIT of a subquery; filter before it")),
         };
 
-        let has_top = aggregation.section.contains_key("top");
-        let earlier = if has_top { &mut aggregation.filter } else { &mut aggregation.having };
-        *earlier = Some(match earlier.take() {
-            Some(earlier) => Scalar::new(Node::And, vec![earlier, condition]),
-            None => condition,
-        });
+        aggregation.add_condition(condition);
+        Ok(())
+    }
+
+    /// Ranks the groups, and appends their number to the columns in scope.
+    fn rank_groups(&mut self, number: &RowNumber) -> Result<(), JobError> {
+        let mut aggregation = match &self.aggregation {
+            Some(aggregation) if self.ordering.range.keeps_all() => aggregation.clone(),
+            _ => return Err(unsupported("row_number", "cannot follow the LIMIT of a subquery")),
+        };
+        if aggregation.ranking.is_some() || aggregation.section.contains_key("top") {
+            return Err(reject_second_ranking());
+        }
+        if number.order.is_empty() {
+            return Err(unsupported("row_number", "groups have no order; put ORDER BY in OVER (…)"));
+        }
+
+        let mut partition =
+            number.partition.iter().map(|key| self.expand(key)).collect::<Result<Vec<_>, _>>()?;
+        if aggregation.job_keys.contains_key("window") {
+            partition.retain(|key| key.as_field().is_none_or(|index| index >= BOUNDS.len()));
+            if partition.len() == number.partition.len() {
+                let reason = "each window is ranked when it closes; add window_start to PARTITION BY, or in a finite \
+                              job, group by date_trunc(…)";
+                return Err(unsupported("row_number", reason));
+            }
+        }
+
+        let fields = &self.base.fields;
+        let partition =
+            partition.iter().map(|key| key.render_value(fields)).collect::<Result<Vec<_>, _>>()?;
+        let mut by = Vec::new();
+        for (key, direction) in &number.order {
+            by.push(direction.translate(self.expand(key)?.render_value(fields)?));
+        }
+
+        let section = build_table([("partition", partition.into()), ("by", by.into())]);
+        let ranking = PendingRanking::new(Ranked::Groups, section, &number.name, &mut self.base);
+        self.items.push(self.base.select_field(ranking.field));
+        aggregation.ranking = Some(ranking);
+        self.aggregation = Some(aggregation);
         Ok(())
     }
 
@@ -136,6 +222,9 @@ impl Output {
     fn translate_aggregation(&self, aggregation: &Aggregation, items: &[Item]) -> Result<Table, JobError> {
         let fields = &self.base.fields;
         let mut section = aggregation.section.clone();
+        if let Some(ranking) = &aggregation.ranking {
+            ranking.add_to(&mut section)?;
+        }
         for (key, condition) in [("having", &aggregation.having), ("filter", &aggregation.filter)] {
             if let Some(condition) = condition {
                 let condition = divide_sums(condition, &self.base, &aggregation.integer_sums);

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use sqlparser::ast::{
-    Cte, Distinct, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem,
+    Cte, Distinct, Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem,
     SelectItemQualifiedWildcardKind, SetExpr, WildcardAdditionalOptions, With,
 };
 use toml::Table;
@@ -16,13 +16,15 @@ use super::from::{STREAM, apply_alias};
 use super::order::{Ordering, RowRange};
 use super::output::Output;
 use super::relation::{Deduplication, Item, Relation};
+use super::row_number::RowNumber;
 use super::statement::Options;
+use super::top_records::RankedSelect;
 use super::{grouping, names, reject_clauses, unsupported, window};
 use crate::language::job::{Inputs, JobError};
 
 /// More than the source and all lookup tables can have together.
 const MAX_SELECTED_COLUMNS: usize = 5000;
-const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of each window with \
+const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of each key with \
                             QUALIFY row_number() OVER (…) <= n";
 
 pub(super) struct Planner<'a> {
@@ -184,12 +186,23 @@ impl<'a> Planner<'a> {
         if select.having.is_some() {
             return Err(unsupported("HAVING", "requires GROUP BY; filter records with WHERE"));
         }
-        if select.qualify.is_some() {
-            return Err(unsupported(
-                "QUALIFY",
-                "requires GROUP BY; for the latest record of each key, group by the key and select max_by(column, time); \
-                 for the first in the input, use DISTINCT ON (…) without ORDER BY",
-            ));
+
+        let qualify = select.qualify.as_ref().map(|condition| Binder::new(&relation, &items).bind(condition));
+        let qualify = qualify.transpose()?;
+        if let Some(number) = RowNumber::find(&items, qualify.as_ref())? {
+            if !matches!(select.distinct, None | Some(Distinct::All)) {
+                return Err(unsupported(
+                    "DISTINCT",
+                    "cannot be combined with row_number(); move it to a subquery",
+                ));
+            }
+
+            let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
+            let ranked = RankedSelect { number, items, qualify, ordering };
+            return match relation.output.take() {
+                Some(output) => ranked.plan_groups(relation, output),
+                None => ranked.plan_records(relation, &self.inputs.source),
+            };
         }
 
         if relation.output.is_some() || trailer.sorts(level) {
@@ -240,7 +253,7 @@ impl<'a> Planner<'a> {
         let mut names = ordering.keys.iter().map(|key| &items[position_of(&key.value)].name);
         if distinct.as_ref().is_some_and(|distinct| names.any(|name| !distinct.keys.contains(name))) {
             let reason = "after DISTINCT, only its keys can be sorted by; to choose one record of each key, use \
-                          GROUP BY with min_by or max_by";
+                          QUALIFY row_number() OVER (PARTITION BY key ORDER BY …) = 1";
             return Err(unsupported("ORDER BY", reason));
         }
 
@@ -360,13 +373,18 @@ fn reject_other_clauses(select: &Select) -> Result<(), JobError> {
 
 fn bind_select_list(list: &[SelectItem], input: &Relation) -> Result<Vec<Item>, JobError> {
     let binder = Binder::new(input, &[]);
-    let mut items = Vec::new();
+    let mut items: Vec<Item> = Vec::new();
     let mut unnamed = BTreeSet::new();
     let mut column_names = BTreeSet::new();
     for item in list {
         match item {
             SelectItem::ExprWithAlias { expr, alias } => {
-                items.push(Item { name: normalize(alias), value: binder.bind(expr)? })
+                // As in DuckDB, `OVER` can use the names of earlier items.
+                let value = match expr {
+                    Expr::Function(call) if call.over.is_some() => Binder::new(input, &items).bind(expr)?,
+                    _ => binder.bind(expr)?,
+                };
+                items.push(Item { name: normalize(alias), value });
             }
             SelectItem::UnnamedExpr(expr) => {
                 let value = binder.bind(expr)?;

@@ -219,7 +219,13 @@ impl Relation {
         }
 
         let mut is_of_group = |node: &Node| {
-            matches!(node, Node::Aggregate(_) | Node::WindowBound(_) | Node::Window("hop" | "session"))
+            matches!(
+                node,
+                Node::Aggregate(_)
+                    | Node::RowNumber(_)
+                    | Node::WindowBound(_)
+                    | Node::Window("hop" | "session")
+            )
         };
         if value.contains(&mut is_of_group) {
             let mut extended =
@@ -240,6 +246,7 @@ impl Relation {
     fn replace_group_values(&mut self, value: &Scalar) -> Result<Scalar, JobError> {
         let kind = match &value.node {
             Node::WindowBound(_) | Node::Window("hop" | "session") => Type::Time,
+            Node::RowNumber(_) => Type::Int,
             Node::Aggregate(name) => {
                 let input = value.operands.first().map_or(Ok(Type::Int), |input| self.infer_type(input))?;
                 let function =

@@ -6,9 +6,12 @@
 //! In a file, a group is the postcard encoding of `(window start, Vec<Value>, Vec<Accumulator>)`. A session has the
 //! window start 0, its start as an extra key, and the time of its last record as an extra `Max`.
 
+use std::sync::Arc;
+
 use super::encoding::{Reader, write_signed, write_unsigned, write_value};
 use super::records::{Cells, Group, load, store};
 use crate::language::value::Value;
+use crate::operators::sort::RecordRanker;
 use crate::operators::{Accumulator, Overflow};
 
 const COUNT_BYTES: usize = size_of::<u64>();
@@ -31,7 +34,7 @@ enum Cell {
 /// The columns of a row that an accumulator reads.
 #[derive(Clone, Copy)]
 pub(crate) struct InputColumns {
-    /// `None` for a count of records.
+    /// `None` for a count of records, and for the top records.
     pub(crate) value: Option<usize>,
     /// The column that orders the records, for the functions that have one.
     pub(crate) by: Option<usize>,
@@ -46,6 +49,8 @@ pub(crate) struct GroupLayout {
     pub(crate) has_panes: bool,
     /// A bit for each accumulator whose decimals have 18 places.
     pub(crate) precise_values: u64,
+    /// Set if a group keeps its top records, in its last accumulator.
+    pub(crate) ranker: Option<Arc<RecordRanker>>,
     /// Each accumulator's tag in a file, and its place in memory.
     cells: Vec<(u8, Cell)>,
     pub(super) inline_bytes: usize,
@@ -133,6 +138,7 @@ impl GroupLayout {
                 Cell::NullableSum(at) => add_nullable_sum(inline, at, addend)?,
                 Cell::External(index) => match (value, input.by) {
                     (Some(value), Some(by)) => external[index].add_ordered(value, &row[by]),
+                    (None, _) => self.add_record(&mut external[index], row, time)?,
                     _ => external[index].add(value, time)?,
                 },
             }
@@ -140,13 +146,23 @@ impl GroupLayout {
         Ok(())
     }
 
-    /// Merges encoded accumulators of this layout, whose records come later in the input.
+    #[inline(never)]
+    fn add_record(&self, accumulator: &mut Accumulator, row: &[Value], time: i64) -> Result<(), Overflow> {
+        match (&self.ranker, accumulator) {
+            (Some(ranker), Accumulator::TopRows(top)) => ranker.add(top, row, time),
+            (_, other) => other.add(None, time)?,
+        }
+        Ok(())
+    }
+
+    /// Merges encoded accumulators of this layout, whose records come later in the input. Returns `false` if the group
+    /// keeps its top records, and these have not changed.
     #[inline]
     pub(super) fn merge(
         &self,
         Cells { inline, external }: Cells<'_>,
         encoded: &[u8],
-    ) -> Result<(), Overflow> {
+    ) -> Result<bool, Overflow> {
         let mut reader = Reader(encoded);
         for (_, cell) in &self.cells {
             let tagged = reader.0;
@@ -166,6 +182,10 @@ impl GroupLayout {
                 }
                 Cell::External(index) => match &mut external[index] {
                     Accumulator::Distinct(values) => values.merge_stored(&mut reader).ok_or(Overflow)?,
+                    // No accumulator follows it.
+                    Accumulator::TopRows(top) => {
+                        return Ok(top.merge(postcard::from_bytes(reader.0).map_err(|_| Overflow)?));
+                    }
                     accumulator => {
                         let (other, rest) = postcard::take_from_bytes(tagged).map_err(|_| Overflow)?;
                         reader.0 = rest;
@@ -174,7 +194,7 @@ impl GroupLayout {
                 },
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Like [`Self::merge`], for accumulators in memory.
@@ -343,8 +363,11 @@ fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, reader: &mut Reader
         Accumulator::List(_) => {
             (0..reader.read_unsigned()?.checked_mul(2)?).try_for_each(|_| reader.skip_value())?
         }
-        Accumulator::Rows(_) => {
+        Accumulator::Rows(_) | Accumulator::TopRows(_) => {
             reader.read_unsigned()?;
+            if matches!(kind, Accumulator::TopRows(_)) {
+                reader.read_bool()?;
+            }
             for _ in 0..reader.read_unsigned()?.checked_mul(2)? {
                 let length = usize::try_from(reader.read_unsigned()?).ok()?;
                 reader.0.split_off(..length)?;

@@ -245,9 +245,14 @@ impl GroupTable {
             self.records.prefetch(candidates.iter().flatten().copied());
 
             for (hash, group) in hashes.iter().zip(groups) {
+                let removed = self.removed;
                 let id = self.find_or_insert(*hash, group.start_ms, group.last_ms, group.key)?;
-                self.layout.merge(self.records.cells(id), group.accumulators)?;
-                if tracks_updates && self.records.has_status(id, Status::Open) {
+                let has_joined_sessions = self.removed > removed;
+                let is_changed = self.layout.merge(self.records.cells(id), group.accumulators)?;
+                if tracks_updates
+                    && (is_changed || has_joined_sessions)
+                    && self.records.has_status(id, Status::Open)
+                {
                     self.records.set_status(id, Status::Updated);
                     self.updated.push(id);
                 }

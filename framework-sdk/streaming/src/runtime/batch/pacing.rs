@@ -104,8 +104,13 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
         _ => 20 * VALUE_BYTES,
     };
 
+    let record_bytes =
+        aggregate.rows.as_ref().map_or(0, |rows| (rows.list_inputs().len() as u64 + 5) * VALUE_BYTES);
     count_groups_per_row(job)
-        * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())
+        * (2 * input_bytes
+            + record_bytes
+            + GROUP_BYTES
+            + aggregate.values.iter().map(value_bytes).sum::<u64>())
 }
 
 #[cfg(test)]

@@ -77,6 +77,9 @@ impl Context {
     pub(crate) fn pass_aggregate(&mut self, aggregate: &Aggregate) {
         let mut facts: BTreeMap<_, _> =
             aggregate.keys.iter().map(|key| (key.clone(), self.facts_of(key))).collect();
+        for column in aggregate.rows.iter().flat_map(|rows| &rows.columns) {
+            facts.insert(column.name.clone(), self.facts_of(&column.name));
+        }
         for value in &aggregate.values {
             let counts =
                 matches!(value.function, AggregateFunction::Count | AggregateFunction::CountDistinct);

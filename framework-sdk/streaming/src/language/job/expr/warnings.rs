@@ -108,6 +108,11 @@ impl Job {
             let inputs = inputs.filter_map(|value| value.column.as_ref());
             let orders = aggregate.values.iter().filter_map(|value| value.order_column());
             is_ordered = inputs.chain(orders).any(|column| elements.contains(&column.name));
+            is_ordered |= aggregate
+                .rows
+                .iter()
+                .flat_map(|rows| &rows.ranking.by)
+                .any(|key| elements.contains(&key.column));
 
             elements.retain(|name| aggregate.keys.contains(name));
             let is_element = |text: &String| elements.iter().any(|name| quote_name(name) == *text);

@@ -141,6 +141,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         &mut root,
         &columns,
         source.event_time.is_some(),
+        source.finite && rules.applies(Correction::FinalRows),
         declared_zone.as_ref(),
         &mut context,
     );

@@ -6,6 +6,7 @@ use serde::Serialize;
 use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::output_columns;
+use super::selection::ranking::{TopGroups, TopRecords};
 use super::selection::{self, Selection};
 use super::window::{MAX_GROUPS_PER_RECORD, MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
 use crate::language::job::expr;
@@ -44,6 +45,8 @@ pub struct Aggregate {
     pub keys: Vec<String>,
     pub values: Vec<AggregateValue>,
     pub selection: Selection,
+    pub(crate) rows: Option<Box<TopRecords>>,
+    pub(crate) rank: Option<Box<TopGroups>>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -243,6 +246,7 @@ pub(crate) fn read_aggregate(
     root: &mut Section<'_>,
     columns: &[Column],
     has_event_time: bool,
+    has_final_rows: bool,
     declared_zone: Option<&Zone>,
     context: &mut expr::Context,
 ) -> Option<Aggregate> {
@@ -270,19 +274,29 @@ pub(crate) fn read_aggregate(
         let keys = read_keys(s, columns).unwrap_or_default();
         let has_values = s.has("values");
         let values = s.sections("values", |s| read_aggregate_value(s, columns));
+        let rows =
+            s.has("rows").then(|| s.section("rows", |s| Box::new(TopRecords::read(s, columns, &keys))));
         // An empty list is a mistake, whereas a job that only wants the keys omits it.
-        if values.is_empty() && (has_values || keys.is_empty()) {
+        if values.is_empty() && rows.is_none() && (has_values || keys.is_empty()) {
             s.report("values", "must list at least one value");
         }
 
-        let all = Aggregate { window, zone, keys, values, selection: Selection::default() };
+        let mut all =
+            Aggregate { window, zone, keys, values, selection: Selection::default(), rows, rank: None };
+        context.pass_aggregate(&all);
+        if s.has("rank") {
+            let unranked = all.group_columns(columns.to_vec());
+            all.rank = Some(s.section("rank", |s| Box::new(TopGroups::read(s, &unranked, context))));
+        }
+
         let output = all.group_columns(columns.to_vec());
         let mut names = BTreeSet::new();
         for name in output.iter().map(|column| &column.name).filter(|name| !names.insert(*name)) {
             s.report("values", format!("output column `{name}` is defined twice"));
         }
-        context.pass_aggregate(&all);
-        Aggregate { selection: Selection::read(s, &output, window, context), ..all }
+        all.selection = Selection::read(s, &output, window, context);
+        all.check_ranking(s, output.len(), has_final_rows);
+        all
     });
 
     check_groups_per_record(root, &aggregate, columns);

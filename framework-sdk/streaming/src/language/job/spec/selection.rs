@@ -3,6 +3,7 @@
 //! State holds all groups regardless of the selection, so these keys may change while a job runs.
 
 pub(in crate::language::job) mod order;
+pub(in crate::language::job) mod ranking;
 mod warnings;
 
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
             "Column or expression to rank by, largest first. Not for session windows or running aggregates",
         ),
         Key::integer("top.n", 1, 10_000).default("1").about("Rows to keep per window, {min} to {max}"),
-        Key::text("filter").about("Predicate for the rows that `top` keeps"),
+        Key::text("filter").about("Predicate for the rows that `top` or `rank` keeps"),
         Key::tables("select", MAX_COLUMNS).default_note("all columns").about(
             "The output: `{ column = \"shop\" }`, optionally with `as`, or \
              `{ map = \"round(mean, 2)\", as = \"mean\" }`",
@@ -34,7 +35,7 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
         Key::text("select[].map").about("Expression, instead of `column`"),
         Key::text("select[].as").default_note("required with `map`").about("Output name"),
     ],
-    includes: &[],
+    includes: &[ranking::KEYS],
 };
 
 /// Selects the groups to emit, and their columns. The default emits all of both.
@@ -131,14 +132,13 @@ impl Job {
         if self.writes_final_rows() {
             return None;
         }
+
+        let keys = aggregate.keys.iter().chain(aggregate.find_row_key());
         if select.is_empty() {
-            return Some((0..aggregate.keys.len()).collect());
+            let columns = self.output_columns();
+            return keys.map(|key| columns.iter().position(|column| column.name == *key)).collect();
         }
-        aggregate
-            .keys
-            .iter()
-            .map(|key| select.iter().position(|(_, text)| *text == quote_name(key)))
-            .collect()
+        keys.map(|key| select.iter().position(|(_, text)| *text == quote_name(key))).collect()
     }
 
     /// Returns what an operator should know about the rows of a finite aggregation. `has_earlier_rows` says whether a

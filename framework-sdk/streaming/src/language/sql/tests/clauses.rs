@@ -139,7 +139,7 @@ fn clauses_without_a_translation_are_errors() {
         ("SELECT * FROM source s SORT BY fare", "`SORT BY`"),
         ("SELECT * FROM source HAVING late", "`HAVING`"),
         ("SELECT * FROM source s QUALIFY late", "`QUALIFY`"),
-        ("SELECT * FROM source s QUALIFY late", "max_by(column, time)"),
+        ("SELECT * FROM source s QUALIFY late", "expected row_number()"),
         ("SELECT true AS x FROM (SELECT late AS \"true\" FROM source) t", "the name of this literal"),
         ("SELECT TOP 1 * FROM source", "`TOP`"),
         ("SELECT fare INTO other FROM source", "`INTO`"),
@@ -162,13 +162,12 @@ fn clauses_without_a_translation_are_errors() {
         (&format!("{groups}, session(time_hour, INTERVAL '1 day')"), "only one window"),
         (
             &format!("{groups} QUALIFY row_number() OVER (PARTITION BY carrier ORDER BY n DESC) = 1"),
-            "`QUALIFY`",
+            "add window_start to PARTITION BY",
         ),
         (
-            &format!("{groups} QUALIFY row_number() OVER (PARTITION BY window_end ORDER BY n) = 1"),
-            "`QUALIFY`",
+            &format!("{groups} QUALIFY rank() OVER (PARTITION BY window_end ORDER BY n DESC) = 1"),
+            "rows that tie",
         ),
-        (&format!("{groups} QUALIFY rank() OVER (PARTITION BY window_end ORDER BY n DESC) = 1"), "`QUALIFY`"),
         (&format!("{unique} fare FROM source"), "key must be selected"),
         (&format!("SELECT * FROM ({unique} * FROM source) t WHERE late"), "only GROUP BY can follow"),
     ] {

@@ -2,6 +2,8 @@
 
 mod aggregates;
 mod clauses;
+mod lookups;
+mod ranking;
 mod released;
 
 use toml::Table;

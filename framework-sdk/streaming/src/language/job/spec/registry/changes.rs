@@ -343,6 +343,14 @@ impl Job {
                     .to_owned(),
             );
         }
+        if self.aggregate.as_ref().is_some_and(|aggregate| aggregate.rows.is_some()) {
+            warnings.push(
+                "aggregate.rows: ranks changes, not the table's rows: an update or a deletion removes no earlier \
+                 version; mirror the table and rank it there"
+                    .to_owned(),
+            );
+            return warnings;
+        }
         if self.aggregate.is_some() {
             warnings.push(
                 "aggregate: counts changes, not the table's rows: an update adds its row again, and a deletion \

@@ -13,7 +13,7 @@ use crate::language::value::Column;
 /// The largest integer of TOML.
 const MAX_ROWS: u64 = i64::MAX.unsigned_abs();
 
-const NULLS: [(&str, bool); 2] = [("first", true), ("last", false)];
+pub(super) const NULLS: [(&str, bool); 2] = [("first", true), ("last", false)];
 
 pub(crate) const KEYS: KeyGroup = KeyGroup {
     reference: "order",
@@ -47,6 +47,13 @@ pub(crate) struct SortKey {
     pub(crate) column: String,
     pub(crate) descending: bool,
     pub(crate) nulls_first: bool,
+}
+
+impl SortKey {
+    pub(crate) fn describe(&self) -> String {
+        let direction = if self.descending { " descending" } else { "" };
+        format!("{}{direction} with nulls {}", self.column, if self.nulls_first { "first" } else { "last" })
+    }
 }
 
 impl Order {
@@ -91,11 +98,7 @@ impl Order {
 
     /// Returns the step, for a job's plan.
     pub(crate) fn describe(&self) -> String {
-        let describe = |SortKey { column, descending, nulls_first }: &SortKey| {
-            let direction = if *descending { " descending" } else { "" };
-            format!("{column}{direction} with nulls {}", if *nulls_first { "first" } else { "last" })
-        };
-        let keys: Vec<String> = self.by.iter().map(describe).collect();
+        let keys: Vec<String> = self.by.iter().map(SortKey::describe).collect();
 
         let mut text =
             if keys.is_empty() { "unsorted".to_owned() } else { format!("by {}", keys.join(", ")) };

@@ -53,7 +53,18 @@ impl Job {
             })
         };
 
-        let has_one_group = aggregate.selection.top.is_some_and(|top| top.groups == 1);
+        if aggregate.find_row_key().is_some_and(|number| !is_covered(number)) {
+            let warning = "sink.key: lacks the row's number, so the top rows of a key may replace each other, or stay \
+                           after they have lost their place; use the partition and the number as the key";
+            return Some(warning.to_owned());
+        }
+
+        let is_keyed_by_rank = aggregate.rank.as_ref().is_some_and(|rank| {
+            let is_partition = |key: &&String| rank.partition.iter().any(|text| mentions(text, key));
+            (rank.ranking.count == 1 || is_covered(&rank.ranking.number))
+                && aggregate.keys.iter().filter(is_partition).all(|key| is_covered(key))
+        });
+        let has_one_group = is_keyed_by_rank || aggregate.selection.top.is_some_and(|top| top.groups == 1);
         if let Some(key) = aggregate.keys.iter().find(|key| !has_one_group && !is_covered(key)) {
             let selected = select.iter().find(|(_, text)| *text == quote_name(key));
             let name = selected.map_or(key, |(column, _)| &column.name);
@@ -135,6 +146,10 @@ fn stays_true(having: &Expr, aggregate: &Aggregate) -> bool {
         Expr::Compare { column, .. } | Expr::IsNull { column, .. } if *column < aggregate.keys.len() => true,
         // An expired key starts again from zero.
         _ if matches!(aggregate.window, Window::Running { expire_after_ms: Some(_) }) => false,
+        // Of a kept record, only the row's number stays the same.
+        Expr::Compare { column, .. } if aggregate.ranking().is_some() => {
+            column + 1 == aggregate.keys.len() + aggregate.list_ranked_columns().len()
+        }
         Expr::Compare { column, operator, .. } => matches!(
             (aggregate.values[column - aggregate.keys.len()].function, operator),
             (Count | CountDistinct | Max, Operator::Greater | Operator::GreaterOrEqual)

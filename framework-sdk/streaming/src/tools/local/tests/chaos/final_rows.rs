@@ -20,7 +20,7 @@ const RECORDS: u32 = 120;
 const AGGREGATES: &str = "count(*), sum(n), sum(n / 7.0), avg(DISTINCT n), stddev(x), var_pop(n), median(x), \
     percentile_disc(0.9) WITHIN GROUP (ORDER BY n), bool_or(n > 7), min_by(id, x), max_by(id, n), last(id), \
     string_agg(id, ' '), string_agg(id, ' ' ORDER BY n), avg(t - TIMESTAMP '2024-01-01')";
-const QUERIES: [&str; 9] = [
+const QUERIES: [&str; 12] = [
     "SELECT k, # FROM source GROUP BY k HAVING count(*) > 9",
     "SELECT # FROM source",
     "SELECT # FROM source WHERE n > 100",
@@ -31,6 +31,12 @@ const QUERIES: [&str; 9] = [
     "SELECT id, k FROM source ORDER BY n DESC NULLS LAST, k",
     "SELECT id, x FROM source ORDER BY abs(n) LIMIT 7 OFFSET 3",
     "SELECT DISTINCT k, n FROM source ORDER BY n, k DESC",
+    // These rankings have many ties.
+    "SELECT * FROM source QUALIFY row_number() OVER (PARTITION BY k ORDER BY n > 0 DESC) <= 3",
+    "SELECT id FROM source \
+     QUALIFY row_number() OVER (PARTITION BY k, session(t, INTERVAL '6 seconds') ORDER BY n > 0) <= 2 ORDER BY id",
+    "SELECT window_start, id FROM source \
+     QUALIFY row_number() OVER (PARTITION BY hop(t, INTERVAL '2 seconds', INTERVAL '40 seconds') ORDER BY n DESC) <= 4",
 ];
 
 fn write_input(rng: &mut SmallRng, root: &Path) {

@@ -18,6 +18,10 @@ const JOB: &str = "
 slots = 3
 batch = { interval_ms = 10, max_records = 250 }
 tables.shops = { path = 'shops.csv', key = 'code', columns = [{ name = 'region' }] }
+[tables.rebates]
+path = 'rebates.csv'
+key = ['shop', 'product', 'since']
+columns = [{ name = 'since', type = 'date' }, { name = 'expires', type = 'date' }, { name = 'rate', type = 'decimal' }]
 [source]
 kind = 'files'
 path = 'in'
@@ -37,9 +41,19 @@ CREATE TABLE source (
     discount DOUBLE, bytes BIGINT, paid BOOLEAN, ordered TIMESTAMP, shipped TIMESTAMP, day DATE, payload JSON
 );
 CREATE TABLE shops (code TEXT, region TEXT);
+CREATE TABLE rebates (shop TEXT, product TEXT, since DATE, expires DATE, rate DECIMAL(18, 6));
+COPY rebates FROM 'rebates.csv' (HEADER, AUTO_DETECT false);
 COPY source FROM 'in/orders.csv' (HEADER, AUTO_DETECT false, QUOTE '"', ESCAPE '"');
 COPY shops FROM 'shops.csv' (HEADER, AUTO_DETECT false);
 "#;
+
+const REBATES: &str = "shop,product,since,expires,rate
+north,tea,2024-02-01,2024-02-20,0.1
+south,tea,2024-02-10,2024-03-10,0.05
+north,tea,2024-02-20,2024-03-15,0.15
+north,jam,2024-03-01,,0.2
+,tea,2024-02-01,2024-04-01,0.5
+";
 
 /// The queries whose results differ, each with the words by which the manual lists it.
 const DIFFERENCES: [(&str, &str); 6] = [
@@ -86,6 +100,7 @@ fn write_tables(dir: &Path) {
 
     fs::create_dir(dir.join("in")).unwrap();
     fs::write(dir.join("in/orders.csv"), csv).unwrap();
+    fs::write(dir.join("rebates.csv"), REBATES).unwrap();
     fs::write(dir.join("shops.csv"), "code,region\nnorth,inland\nsouth,coast\nÉze,coast\n").unwrap();
 }
 

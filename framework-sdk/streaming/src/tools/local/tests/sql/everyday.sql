@@ -47,6 +47,27 @@ FROM source GROUP BY band ORDER BY min(price);
 SELECT floor(price / 10) * 10 AS bucket, count(*) FROM source GROUP BY 1 ORDER BY 1;
 SELECT region, sum(price) AS revenue FROM source JOIN shops ON shop = code GROUP BY region ORDER BY 2 DESC;
 SELECT coalesce(region, 'unknown'), count(*) FROM source LEFT JOIN shops ON shop = code GROUP BY ALL;
+SELECT id, region FROM source LEFT JOIN shops ON shop = code AND region = 'coast' AND paid;
+SELECT id, a.region, b.region AS depot FROM source JOIN shops a ON shop = a.code
+LEFT JOIN shops b ON b.code = CASE WHEN paid THEN 'north' ELSE 'east' END;
+SELECT * FROM source JOIN rebates USING (shop, product);
+SELECT id, rate FROM source s JOIN rebates r ON s.shop = r.shop AND s.product = r.product AND day = since;
+SELECT id, rate FROM source s JOIN rebates r ON s.shop = r.shop AND r.product = 'tea' AND since = DATE '2024-02-20';
+SELECT s.shop, count(*), sum(price * rate) FROM source s
+LEFT JOIN rebates r ON s.shop = r.shop AND s.product = r.product AND day >= since AND day < expires GROUP BY 1;
+SELECT * FROM source QUALIFY row_number() OVER (PARTITION BY customer ORDER BY ordered DESC) = 1;
+SELECT customer, id FROM source QUALIFY row_number() OVER (PARTITION BY customer ORDER BY shipped DESC, id) = 1;
+SELECT shop, id, price, rownum
+FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY shop ORDER BY price DESC, id) AS rownum FROM source) WHERE rownum <= 3;
+WITH visits AS (SELECT *, row_number() OVER (PARTITION BY lower(email) ORDER BY ordered) AS visit FROM source)
+SELECT email, price * quantity AS total FROM visits WHERE visit = 2 AND paid ORDER BY email LIMIT 20;
+SELECT region, day, id FROM source JOIN shops ON shop = code
+QUALIFY row_number() OVER (PARTITION BY region, day ORDER BY price * quantity DESC, id) <= 2;
+SELECT shop, product, sum(price) AS revenue FROM source GROUP BY shop, product
+QUALIFY row_number() OVER (PARTITION BY shop ORDER BY revenue DESC) <= 2 ORDER BY shop, revenue DESC;
+WITH totals AS (SELECT day, product, avg(price) AS mean FROM source GROUP BY ALL)
+SELECT * FROM (SELECT *, row_number() OVER (PARTITION BY day ORDER BY mean, product) AS place FROM totals)
+WHERE place BETWEEN 2 AND 3;
 SELECT * FROM (SELECT customer, count(*) AS n, avg(price) AS mean FROM source GROUP BY customer) t WHERE n > 6;
 WITH totals AS (SELECT product, sum(price) AS total, count(*) AS n FROM source GROUP BY product)
 SELECT product, round(total / n, 3) FROM totals WHERE total > 100 ORDER BY total DESC LIMIT 4 OFFSET 1;

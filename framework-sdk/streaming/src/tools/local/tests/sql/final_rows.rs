@@ -281,6 +281,61 @@ async fn a_job_that_a_release_began_keeps_writing_updates_and_says_so() {
 }
 
 #[tokio::test]
+async fn records_and_groups_are_ranked_for_each_key() {
+    assert_results(&[
+        (
+            "SELECT shop, n FROM source QUALIFY row_number() OVER (PARTITION BY shop ORDER BY t DESC) = 1",
+            "shop,n | north,1 | south,-2 | west,",
+        ),
+        (
+            "SELECT third * 3 AS n FROM (SELECT n / 3.0 AS third FROM source)
+             QUALIFY row_number() OVER (ORDER BY third DESC) BETWEEN 2 AND 3",
+            "n | 4 | 2",
+        ),
+        (
+            "SELECT shop, row_number() OVER (PARTITION BY length(shop) ORDER BY avg(n)) AS place FROM source
+             GROUP BY shop QUALIFY place <= 2",
+            "shop,place | west,1 | south,1 | north,2",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn top_rows_survive_restarts_and_are_written_only_when_they_change() {
+    for (order, count, expected) in [
+        ("t DESC", 1, "north,1,1 | south,2,1 | west,,1 | south,-2,1"),
+        ("n", 2, "north,1,1 | south,2,1 | north,1,1 | north,4,2 | west,,1 | south,-2,1 | south,2,2"),
+    ] {
+        let sql = format!(
+            "SELECT shop, n, row_number() OVER (PARTITION BY shop ORDER BY {order}) AS place FROM source
+             QUALIFY place <= {count}"
+        );
+        let fixture = Fixture::new();
+        let job = fixture.job(&sql, &[("source.finite", false.into())]);
+        for batch in 1..=3 {
+            fixture.run_until(&job, batch).await;
+        }
+        assert_eq!(read_table(&job), format!("shop,n,place | {expected}"));
+    }
+}
+
+#[tokio::test]
+async fn a_lookup_gives_a_row_for_each_match_of_its_condition() {
+    let fixture = Fixture::new();
+    fs::write(fixture.dir.path().join("tiers.csv"), "shop,n\nnorth,2\nsouth,0\nnorth,5\n").unwrap();
+    let table = "path = 'tiers.csv'\nkey = ['shop', 'n']\ncolumns = [{ name = 'n', type = 'int' }]";
+    let job = fixture.job(
+        "SELECT s.n, a.n AS reached, b.n AS same FROM source s
+         LEFT JOIN tiers a ON s.shop = a.shop AND s.n >= a.n LEFT JOIN tiers b ON s.shop = b.shop AND s.n = b.n
+         WHERE s.n > 0 ORDER BY 1, 2",
+        &[("tables.tiers", toml::Value::Table(toml::from_str(table).unwrap()))],
+    );
+    fixture.run(&job, NEVER).await.unwrap();
+    assert_eq!(read_table(&job), "n,reached,same | 1,, | 2,0, | 4,2, | 5,2,5 | 5,5,5");
+}
+
+#[tokio::test]
 async fn a_job_that_becomes_endless_writes_what_it_has_withheld() {
     for group_by in ["shop", "shop, expire_after(INTERVAL '1 minute')"] {
         let sql = format!("SELECT shop, count(*) FROM source GROUP BY {group_by}");

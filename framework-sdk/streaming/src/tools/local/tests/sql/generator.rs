@@ -150,14 +150,17 @@ impl Generator {
             "SELECT #s AS s, #i AS i, #b AS b, t, f, d, id FROM source",
             "SELECT id, i, d, f, label AS s, b, t FROM source LEFT JOIN labels ON code = #i",
             "SELECT id, l.code AS i, d, f, s || label AS s, b, t FROM source JOIN labels l ON i = l.code",
+            "SELECT id, i, d, f, concat(l.label, m.label) AS s, b, t FROM source LEFT JOIN labels l ON l.code = i \
+             AND (#b) LEFT JOIN labels m ON m.label <> s AND m.code = #i",
             "SELECT id, i, d, f, unnest(string_to_array(s, ',')) AS s, b, t FROM source",
             "SELECT DISTINCT ON (i, b) * FROM source",
         ]);
         let (input, is_distinct) = (self.expand(input, 1), input.contains("DISTINCT"));
         let filter =
             if is_distinct || self.0.random_bool(0.5) { String::new() } else { self.expand("WHERE #b", 3) };
-        let query = match self.0.random_range(0..10) {
+        let query = match self.0.random_range(0..12) {
             0..3 => self.generate_windows(&filter),
+            10.. => self.generate_ranking(&filter),
             choice if choice < 6 || is_distinct => Query::same(&self.generate_aggregation(&filter)),
             _ => Query::same(&self.generate_projection(&filter)),
         };
@@ -165,6 +168,32 @@ impl Generator {
             tepui: format!("WITH q AS ({input}) {}", query.tepui),
             duckdb: format!("WITH q AS ({input}) {}", query.duckdb),
         }
+    }
+
+    /// Returns the top records or groups of each key. The sort keys leave no tie between different rows.
+    fn generate_ranking(&mut self, filter: &str) -> Query {
+        let (key, value) = (self.generate_value(1), self.generate_value(1));
+        let direction = self.pick(&["", "DESC", "NULLS FIRST", "DESC NULLS FIRST"]);
+        let limit = self.pick(&["= 1", "<= 3", "= 2", "IN (1, 3)", "< 3 AND x IS NOT NULL"]);
+        let form = self.pick(&["@ QUALIFY n", "SELECT * FROM (@) ranked WHERE n"]);
+        let complete = |numbered: String| format!("{} {limit}", form.replace('@', &numbered));
+
+        if self.0.random_bool(0.3) {
+            let x = self.generate_aggregate();
+            let by = self.pick(&["count(*)", "sum(d)", "max(s)"]);
+            return Query::same(&complete(format!(
+                "SELECT b, i, {x} AS x, row_number() OVER (PARTITION BY b ORDER BY {by} {direction}, i) AS n \
+                 FROM q {filter} GROUP BY b, i"
+            )));
+        }
+
+        let by = self.pick(&["i", "d", "f", "s", "b", "t", "d / 7", "abs(i)"]);
+        let window = self.pick(&["", "", ", date_bin(INTERVAL '6 hours', t)"]);
+        let tepui = complete(format!(
+            "SELECT id, s, {value} AS x, row_number() OVER (PARTITION BY {key}{window} ORDER BY {by} {direction}, id, s) \
+             AS n FROM q {filter}"
+        ));
+        Query { duckdb: tepui.replace("date_bin", "time_bucket"), tepui }
     }
 
     fn generate_projection(&mut self, filter: &str) -> String {
