@@ -5,6 +5,8 @@
 //! may take them, and a role that drops below its limit may take from any agent. In these cases all agents are planned
 //! again, but at most once per second, which is Mesos' allocation interval.
 
+pub(super) mod pieces;
+
 use super::quantities::{MAX_KINDS, Quantities};
 
 /// Minimum interval between two quota-triggered passes over all agents, in milliseconds.

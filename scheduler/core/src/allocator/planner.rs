@@ -17,6 +17,7 @@ use super::constraints;
 use super::cycle::{Stage, Step};
 use super::explain::NoOfferReason;
 use super::filters::{AgentFilters, ClientKey};
+use super::headroom::pieces::{self, MAX_MOVE_CANDIDATES, PiecesByAgent};
 use super::ledger::{Client, ClientPosition, ClientProperties, Ledger, RoleNode};
 use super::options::Sorter;
 use super::quantities::{GPUS_INDEX, MAX_KINDS, Quantities};
@@ -39,6 +40,7 @@ pub(super) struct Planner<'a> {
     allocator: &'a Allocator,
     pub(super) ledger: Cow<'a, Ledger>,
     headroom: Quantities,
+    pieces: Cow<'a, PiecesByAgent>,
     /// Whether any role has a guarantee, in which case headroom must be preserved.
     has_guarantees: bool,
     demands: Vec<(&'a Demand, TaskShape)>,
@@ -66,6 +68,18 @@ pub(super) struct AgentSupply<'a> {
     /// The agent is in a different region from the masters.
     remote: bool,
     filters: Option<&'a AgentFilters>,
+    /// The agent may have headroom pieces that cannot move.
+    keeps_pieces: bool,
+}
+
+pub(super) struct PlannedSlice {
+    /// The ledger with all allocations charged.
+    pub(super) ledger: Ledger,
+    /// All headroom pieces, if any has moved.
+    pub(super) moved_pieces: Option<PiecesByAgent>,
+    /// The number of completed steps.
+    pub(super) done: usize,
+    pub(super) allocations: Vec<Allocation>,
 }
 
 struct Grant {
@@ -77,15 +91,14 @@ struct Grant {
 impl Allocator {
     /// Allocates the agents of `steps` in order until the budget is used up, completing at least one step.
     ///
-    /// `ledger` is the allocator's own, moved out for the call. Returns it with all allocations charged, the number of
-    /// completed steps, and the allocations.
+    /// `ledger` is the allocator's own, moved out for the call.
     pub(super) fn plan_steps<'s>(
         &self,
         ledger: Ledger,
         steps: impl Iterator<Item = Step<'s>>,
         now_ms: u64,
         budget: usize,
-    ) -> (Ledger, usize, Vec<Allocation>) {
+    ) -> PlannedSlice {
         let mut planner = Planner::with_ledger(self, Cow::Owned(ledger), now_ms);
         if self.options.role_sorter == Sorter::Random {
             planner.probabilities = planner.ledger.probabilities();
@@ -108,7 +121,7 @@ impl Allocator {
                 let before = allocations.len();
                 planner.sorter_seed = step.sorter_seed;
                 planner.role_order = None;
-                planner.plan_agent(&mut supply, step.stage, &mut allocations);
+                planner.plan_around_pieces(&mut supply, step.stage, &mut allocations);
                 if step.stage == Stage::Guarantees && (was_used || allocations.len() > before) {
                     remaining.insert(&agent.id, supply.remaining);
                 }
@@ -119,7 +132,7 @@ impl Allocator {
             }
         }
 
-        (planner.finish(), done, allocations)
+        planner.finish(done, allocations)
     }
 
     /// Returns whether this demand fits on this agent now.
@@ -139,6 +152,7 @@ impl<'a> AgentSupply<'a> {
             is_unrestricted: agent.is_unrestricted,
             remote: agent.is_remote(allocator.options.region.as_deref()),
             filters: allocator.filters.for_agent(agent.id.as_str()),
+            keeps_pieces: true,
         }
     }
 
@@ -166,6 +180,7 @@ impl<'a> Planner<'a> {
         Planner {
             allocator,
             headroom: allocator.headroom,
+            pieces: Cow::Borrowed(&allocator.pieces.by_agent),
             has_guarantees: ledger.has_guarantees(),
             ledger,
             demands: allocator.demands.iter().map(|demand| (demand, demand.shape())).collect(),
@@ -181,13 +196,18 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Unparks the roles that were parked for this plan only, and returns the ledger.
-    fn finish(self) -> Ledger {
+    /// Unparks the roles that were parked for this plan only.
+    fn finish(self, done: usize, allocations: Vec<Allocation>) -> PlannedSlice {
         let mut ledger = self.ledger.into_owned();
         for role in self.parked_for_stage.into_iter().chain(self.parked) {
             ledger.set_parked(role, false);
         }
-        ledger
+
+        let moved_pieces = match self.pieces {
+            Cow::Owned(pieces) => Some(pieces),
+            Cow::Borrowed(_) => None,
+        };
+        PlannedSlice { ledger, moved_pieces, done, allocations }
     }
 
     /// Gives restarting drivers the resources that were held for them, and returns what is left on their agents. No
@@ -211,6 +231,52 @@ impl<'a> Planner<'a> {
             }
         }
         remaining
+    }
+
+    /// Plans an agent without its headroom pieces, or else as a whole if they can move to another agent.
+    fn plan_around_pieces(
+        &mut self,
+        supply: &mut AgentSupply<'_>,
+        stage: Stage,
+        allocations: &mut Vec<Allocation>,
+    ) {
+        let allocator = self.allocator;
+        let agent = supply.agent;
+        let kept = self.pieces.get(&agent.id).map(|here| pieces::sum_kept(here, &self.ledger, None));
+        let Some(kept) = kept.filter(|kept| !kept.is_zero()) else {
+            supply.keeps_pieces = false;
+            return self.plan_agent(supply, stage, allocations);
+        };
+
+        self.cost = self.cost.saturating_add(MAX_MOVE_CANDIDATES);
+        let destination = allocator.find_room_for_pieces(&agent.id, &kept, &self.pieces, allocations);
+        supply.keeps_pieces = destination.is_none();
+        let before = allocations.len();
+        self.plan_agent(supply, stage, allocations);
+
+        if allocations.len() > before
+            && let Some(destination) = destination
+            && let Some(moved) = self.pieces.to_mut().remove(&agent.id)
+        {
+            self.pieces.to_mut().insert(destination.clone(), moved);
+        }
+    }
+
+    /// Returns what a role may take of the agent's unreserved scalars, if that keeps pieces for other roles. As with
+    /// the sum of the headroom, a role may always take its own guarantee.
+    fn allowance_beside_pieces(
+        &self,
+        supply: &AgentSupply<'_>,
+        available: &Resources,
+        role: &str,
+    ) -> Option<Quantities> {
+        if !supply.keeps_pieces {
+            return None;
+        }
+
+        let kept = pieces::sum_kept(self.pieces.get(&supply.agent.id)?, &self.ledger, Some(role));
+        let spare = self.allocator.measure_unreserved(available).minus(&kept);
+        Some(spare.at_least(&pieces::find_unmet(&self.ledger, role)))
     }
 
     fn plan_agent(&mut self, supply: &mut AgentSupply<'_>, stage: Stage, allocations: &mut Vec<Allocation>) {
@@ -371,6 +437,11 @@ impl<'a> Planner<'a> {
         };
         let allowance = self.allowance_within(self.ledger.nearest_node(&demand.role), &headroom);
         let needed = supply::headroom(&selected, &self.allocator.kinds);
+        let spare = self.allowance_beside_pieces(supply, &available, &demand.role);
+        let may_take_pieces = is_held || has_claim || mutant!("driver-takes-guarantee");
+        if !may_take_pieces && spare.is_some_and(|spare| !spare.contains(&needed)) {
+            return None;
+        }
         allowance.is_none_or(|allowance| allowance.contains(&needed)).then_some(selected)
     }
 
@@ -504,6 +575,9 @@ impl<'a> Planner<'a> {
 
         if let Some(allowance) = allowance {
             resources = supply::shrink(&resources, allowance, &self.allocator.kinds);
+            if let Some(spare) = self.allowance_beside_pieces(supply, &supply.remaining, &node.path) {
+                resources = supply::shrink(&resources, &spare, &self.allocator.kinds);
+            }
             if only_shared(&resources) || !properties.minimum.is_met_by(&resources) {
                 return Err(NoOfferReason::Quota);
             }

@@ -57,6 +57,7 @@ impl Allocator {
             }
         }
 
+        self.pieces.set_guaranteed(role, !quota.guarantees.is_zero());
         let is_empty = guarantees.is_empty() && limits.is_empty();
         self.ledger.set_quota(role, (!is_empty).then_some(quota));
         self.mark_all();

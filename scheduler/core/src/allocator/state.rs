@@ -14,9 +14,10 @@ use super::cycle::AllocationCycle;
 use super::filters::DeclineFilters;
 use super::frameworks::Framework;
 use super::headroom::HeadroomTracker;
+use super::headroom::pieces::HeadroomPieces;
 use super::ledger::Ledger;
 use super::options::Options;
-use super::planner::Planner;
+use super::planner::{PlannedSlice, Planner};
 use super::quantities::{Quantities, ResourceKinds};
 use super::supply::Minimum;
 use super::{Allocation, Demand, Plan, supply};
@@ -40,7 +41,7 @@ pub(super) struct Agent {
     /// `free` has no reserved, revocable or shared resources.
     pub(super) is_unrestricted: bool,
     /// The part of `free` that can satisfy guarantees.
-    headroom: Quantities,
+    pub(super) headroom: Quantities,
     /// The reserved part of `total`, by top-level role.
     reserved: Vec<(Arc<str>, Quantities)>,
     pub(super) attributes: Vec<v1::Attribute>,
@@ -69,6 +70,7 @@ pub struct Allocator {
     /// Number of agents with revocable resources.
     pub(super) revocable_agents: usize,
     pub(super) headroom_tracker: HeadroomTracker,
+    pub(super) pieces: HeadroomPieces,
     cycle: AllocationCycle,
 }
 
@@ -96,6 +98,7 @@ impl Allocator {
             whitelist: None,
             revocable_agents: 0,
             headroom_tracker: HeadroomTracker::default(),
+            pieces: HeadroomPieces::default(),
             cycle: AllocationCycle::new(seed),
         }
     }
@@ -323,9 +326,13 @@ impl Allocator {
 
         // The planner changes the ledger while it reads the rest of the allocator.
         let ledger = std::mem::replace(&mut self.ledger, Ledger::new());
-        let (ledger, done, allocations) = self.plan_steps(ledger, self.cycle.steps(), now_ms, budget);
+        let PlannedSlice { ledger, moved_pieces, done, allocations } =
+            self.plan_steps(ledger, self.cycle.steps(), now_ms, budget);
         self.ledger = ledger;
         self.cycle.completed(done);
+        if let Some(pieces) = moved_pieces {
+            self.pieces.by_agent = pieces;
+        }
 
         for Allocation { agent, framework, role, resources, .. } in &allocations {
             self.hold(framework, role, agent, resources);

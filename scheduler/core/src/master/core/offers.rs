@@ -109,6 +109,9 @@ impl Master {
         self.sync_usage();
         // A driver may have released its held resources in this turn in order to demand them.
         self.sync_driver_demands();
+        if self.cx.allocator.review_pieces(self.cx.now.cluster_ms) {
+            self.queue.mark_changed();
+        }
         self.plan_queue();
         self.deliver_urgent_claims();
         let plan = self.cx.allocator.plan(self.cx.now.cluster_ms, ALLOCATION_BUDGET);

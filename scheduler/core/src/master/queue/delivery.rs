@@ -221,8 +221,14 @@ impl Queue {
             let is_too_late = matches!(claim.kind, ClaimKind::Backfill { offer_by_ms, .. } if offer_by_ms < cx.now.cluster_ms);
             let is_own = claim.key == *key && Arc::ptr_eq(&claim.spec, spec) && !is_too_late;
             let needed = if spec.is_gang { claim.tasks } else { 1 };
-            let pool =
-                pools.iter().find(|pool| is_own && *missing >= needed && spec.shape.count_in(pool) >= needed);
+            let count_in = |pool: &Resources| {
+                if claim.spares_pieces && claim.is_waiting() {
+                    spec.shape.count_in(&cx.allocator.beside_free_pieces(agent, spec.role(), pool.clone()))
+                } else {
+                    spec.shape.count_in(pool)
+                }
+            };
+            let pool = pools.iter().find(|pool| is_own && *missing >= needed && count_in(pool) >= needed);
             let Some(pool) = pool else {
                 for pool in &mut pools {
                     claim.take_from(pool);
@@ -230,7 +236,7 @@ impl Queue {
                 continue;
             };
 
-            let tasks = spec.shape.count_in(pool).min(claim.tasks).min(*missing);
+            let tasks = count_in(pool).min(claim.tasks).min(*missing);
             let resources = spec.shape.select_from_port(pool, tasks, self.next_port);
             for pool in &mut pools {
                 *pool = pool.saturating_sub(&resources);
@@ -276,8 +282,15 @@ impl Queue {
 
         let mut quotas = cx.allocator.quota_outlook();
         let mut blockers = Vec::new();
+        let spares_pieces =
+            grants.iter().filter_map(|grant| self.claim_of(grant)).all(|claim| claim.spares_pieces);
         for (agent, wanted) in wanted {
-            let mut lacking = wanted.saturating_sub(&cx.allocator.free(agent));
+            let mut free = cx.allocator.free(agent);
+            if spares_pieces {
+                free = cx.allocator.beside_free_pieces(agent, spec.role(), free);
+            }
+
+            let mut lacking = wanted.saturating_sub(&free);
             for id in cx.offers.of_agent(agent) {
                 let Some(offered) = cx.offers.get(&id).filter(|offered| offered.directed.is_none()) else {
                     continue;

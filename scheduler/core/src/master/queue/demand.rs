@@ -144,6 +144,8 @@ pub(super) struct Claim {
     pub(super) kind: ClaimKind,
     /// Why the claim goes before other work, if it does.
     pub(super) cause: Option<Cause>,
+    /// It leaves the headroom pieces of other roles alone.
+    pub(super) spares_pieces: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::sharing::preemption::Cause;
 
+use super::occupants::Ending;
 use super::survey::{MATCH_COST, Site, Survey};
 use super::sweeps::Visits;
 use crate::allocator::{AgentFilter, Quantities, Share};
@@ -52,6 +53,8 @@ pub(super) struct Candidate<'a> {
     pub(super) reason: Option<WaitReason>,
     pub(super) within_guarantee: bool,
     pub(super) has_claim: bool,
+    /// Its present search leaves the headroom pieces of other roles alone.
+    pub(super) spares_pieces: bool,
     /// This pass has left out a search for it.
     pub(super) is_skipped: bool,
 }
@@ -63,7 +66,8 @@ impl Candidate<'_> {
     }
 
     pub(super) fn claim(&self, tasks: u32, kind: ClaimKind, cause: Option<Cause>) -> Claim {
-        Claim { key: self.key.clone(), spec: self.spec.clone(), tasks, kind, cause }
+        let spares_pieces = self.spares_pieces && cause.is_none();
+        Claim { key: self.key.clone(), spec: self.spec.clone(), tasks, kind, cause, spares_pieces }
     }
 
     pub(super) fn admits(&self, site: &Site<'_>) -> bool {
@@ -108,6 +112,32 @@ impl Candidate<'_> {
                 let fitting = self.spec.shape.count_in(site.agent.total());
                 slots = slots.saturating_add(fitting.min(self.spec.max_per_agent.unwrap_or(u32::MAX)));
             }
+            if slots >= self.unit() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Decides whether the next search leaves headroom pieces alone. They may delay a demand that is not urgent, but
+    /// never shut it out, so they bind only one that fits beside them and beside the tasks that do not end.
+    pub(super) fn decide_on_pieces(&mut self, survey: &mut Survey<'_>, cause: Option<Cause>) {
+        self.spares_pieces =
+            cause.is_none() && survey.cx.allocator.has_pieces() && self.fits_beside_pieces(survey);
+    }
+
+    fn fits_beside_pieces(&self, survey: &mut Survey<'_>) -> bool {
+        let mut slots: u32 = 0;
+        for index in 0..survey.sites.len() {
+            survey.cost += self.admission_cost();
+            let agent = survey.sites[index].agent;
+            if !agent.total_amounts().contains(&self.amounts) || !self.admits(&survey.sites[index]) {
+                continue;
+            }
+
+            let pool = survey.pool_after(index, |ending| ending != Ending::Never);
+            let room = survey.cx.allocator.beside_pieces(agent.id(), self.spec.role(), pool);
+            slots = slots.saturating_add(self.count_in(&survey.sites[index], &room));
             if slots >= self.unit() {
                 return true;
             }

@@ -403,6 +403,10 @@ impl<'a> Pass<'a> {
         kind: ClaimKind,
         cause: Option<Cause>,
     ) -> bool {
+        if self.survey.largest_available.contains(&demand.amounts) {
+            demand.decide_on_pieces(&mut self.survey, cause);
+        }
+
         match find_ready_room(&mut self.survey, demand, wanted, portions) {
             Ok(rooms) => {
                 for room in rooms {
@@ -481,6 +485,7 @@ impl<'a> Pass<'a> {
         let mut window = demand.open_window(&mut self.survey);
         window.retain(|site| !self.survey.waited_for.contains(site));
 
+        demand.decide_on_pieces(&mut self.survey, cause);
         let room = match find_waiting_room(&mut self.survey, demand, &window, may_be_open_ended) {
             Ok(room) => room,
             Err(error) => {

@@ -147,7 +147,8 @@ impl Search<'_, '_> {
         let fitting = self.demand.count_in(site, &room).min(most);
         let backfill = self.describe_backfill(site);
 
-        let tasks = self.limit_by_quotas(&room, fitting, taken);
+        let allowed = self.limit_by_quotas(&room, fitting, taken);
+        let tasks = self.limit_by_pieces(index, &room, allowed);
         let amounts = self.demand.measure(self.survey, &room, tasks);
         (tasks > 0).then_some(ReadyRoom { placement: Placement { site: index, tasks }, amounts, backfill })
     }
@@ -156,6 +157,26 @@ impl Search<'_, '_> {
         let end_ms = self.end_ms?;
         let is_lent = site.claims.iter().any(|claim| claim.lends_until(end_ms));
         is_lent.then_some(ClaimKind::Backfill { end_ms, offer_by_ms: self.survey.now_ms + BACKFILL_OFFER_MS })
+    }
+
+    /// Returns how many of `allowed` tasks fit into `room` beside the site's headroom pieces.
+    fn limit_by_pieces(&mut self, index: usize, room: &Resources, allowed: u32) -> u32 {
+        if !self.demand.spares_pieces || allowed == 0 {
+            return allowed;
+        }
+
+        self.survey.cost += MATCH_COST;
+        let site = &self.survey.sites[index];
+        let spare = self.survey.cx.allocator.beside_free_pieces(
+            site.agent.id(),
+            self.demand.spec.role(),
+            room.clone(),
+        );
+        let tasks = self.demand.count_in(site, &spare).min(allowed);
+        if tasks < allowed {
+            self.obstacle.get_or_insert(QuotaObstacle::OtherGuarantees);
+        }
+        tasks
     }
 
     /// Returns how many of `fitting` tasks quotas allow in `room`, on top of what the search has taken elsewhere.

@@ -163,15 +163,23 @@ fn examine<'a>(
     let now_ms = survey.now_ms;
     let pool = survey.pool_after(index, |ending| horizon.includes(ending));
     let site = &survey.sites[index];
-    let room = site.room(pool, |claim| !horizon.includes(ending_of(claim, now_ms)));
+    let allocator = &survey.cx.allocator;
+    let spare = |room: Resources| {
+        if demand.spares_pieces {
+            allocator.beside_pieces(site.agent.id(), demand.spec.role(), room)
+        } else {
+            room
+        }
+    };
+
+    let room = spare(site.room(pool, |claim| !horizon.includes(ending_of(claim, now_ms))));
     let tasks = demand.count_in(site, &room).min(demand.unit());
     if tasks == 0 {
         return None;
     }
 
-    let allocator = &survey.cx.allocator;
-    let present =
-        allocator.measure(&demand.spec.shape.select(&site.room(site.available.clone(), |_| true), tasks));
+    let room_now = spare(site.room(site.available.clone(), |_| true));
+    let present = allocator.measure(&demand.spec.shape.select(&room_now, tasks));
     let lacking = allocator.cluster_share(&demand.amounts.times(tasks).minus(&present)).divided_by(tasks);
     Some(Choice { site: index, room, tasks, lacking })
 }

@@ -2,6 +2,7 @@
 
 mod claims;
 mod early_allocation;
+mod pieces;
 mod preemption;
 mod quotas;
 

@@ -104,6 +104,7 @@ fn new_candidate<'a>(
         scan: None,
         reason: is_suspended.then_some(WaitReason::Declined),
         within_guarantee: false,
+        spares_pieces: false,
         has_claim: false,
         is_skipped: false,
     }
