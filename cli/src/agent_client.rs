@@ -1,7 +1,8 @@
 //! Authenticated requests to one agent's API.
 //!
 //! A client with TLS sends a short-lived ticket for that agent, never its token, and accepts only that agent's
-//! certificate. A plain client sends its Basic credentials.
+//! certificate. A plain client sends its Basic credentials. If the agent's address does not respond, the requests go
+//! through a master, which then issues the ticket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +13,14 @@ use tepui_sdk::environment::{PRINCIPAL, SECRET};
 use tepui_sdk::leader_call::LeaderCaller;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, HostKind, Mode};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 use crate::api;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TICKET_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Clones share the ticket.
+/// Clones share the ticket and the route.
 #[derive(Clone)]
 pub(crate) struct AgentClient {
     masters: LeaderCaller,
@@ -28,13 +29,15 @@ pub(crate) struct AgentClient {
     pub(crate) address: String,
     /// The ticket and the uptime at which to replace it. Unlike `Instant`, that advances while the host is suspended.
     ticket: Arc<Mutex<Option<(Ticket, i64)>>>,
+    /// The start of the URLs through a master's tunnel, or `None` if the agent is reached directly.
+    tunnel: Arc<OnceCell<Option<String>>>,
 }
 
 impl AgentClient {
     pub(crate) fn new(masters: &LeaderCaller, agent_id: &str, address: &str) -> Self {
         let agent_id = agent_id.to_owned();
         let address = address.to_owned();
-        Self { masters: masters.clone(), agent_id, address, ticket: Arc::default() }
+        Self { masters: masters.clone(), agent_id, address, ticket: Arc::default(), tunnel: Arc::default() }
     }
 
     /// Starts a request to `/api/v1`, on a connection of its own.
@@ -44,6 +47,30 @@ impl AgentClient {
 
     /// Starts a request, on a connection of its own.
     pub(crate) async fn request(
+        &self,
+        method: reqwest::Method,
+        path: &str,
+    ) -> anyhow::Result<reqwest::RequestBuilder> {
+        let transport = self.masters.transport();
+        let find = || Box::pin(transport.find_tunnel_to_agent(&self.agent_id, self.probe()));
+        match self.tunnel.get_or_try_init(find).await? {
+            Some(base) => Ok(transport.request_through(base, method, path)),
+            None => self.request_directly(method, path).await,
+        }
+    }
+
+    /// An agent that accepts the connection counts as reachable, however slow it is.
+    async fn probe(&self) -> anyhow::Result<()> {
+        let request = self.request_directly(reqwest::Method::GET, "/health").await?;
+        match request.timeout(2 * CONNECT_TIMEOUT).send().await {
+            Err(error) if error.is_connect() => Err(error.without_url()).with_context(|| {
+                format!("send a request to agent {}, directly or through a master", self.address)
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    async fn request_directly(
         &self,
         method: reqwest::Method,
         path: &str,

@@ -161,8 +161,9 @@ impl MasterDetector {
                 WatchEvent::Update(update) if update.serving() => {
                     debug!(%master, epoch = update.epoch(), "a master reports being the leader");
                     self.list.learn_through(transport, &master, &update.masters);
-                    self.state(|state| state.leader = Some(master.clone()));
-                    return Ok(master);
+                    let leader = choose_address(transport, master, update.leader);
+                    self.state(|state| state.leader = Some(leader.clone()));
+                    return Ok(leader);
                 }
                 // A standby's report is not authoritative, but the master that it names is worth watching too.
                 WatchEvent::Update(update) => {
@@ -343,7 +344,7 @@ impl MasterDetector {
                     max_batch_calls.store(update.calls_together() as usize, Ordering::Relaxed);
                 }
             } else if epoch.is_some_and(|epoch| update.epoch() > epoch) {
-                return master;
+                return choose_address(transport, master, update.leader);
             }
 
             let current = self.masters();
@@ -357,6 +358,15 @@ impl MasterDetector {
 
     fn state<T>(&self, with: impl FnOnce(&mut DetectorState) -> T) -> T {
         with(&mut lock(&self.state))
+    }
+}
+
+/// Returns the address under which to call a leader that has responded at `contacted`. A load balancer may send the
+/// next connection to another master, whereas the tunnel always leads to the advertised one.
+fn choose_address(transport: &Transport, contacted: String, advertised: Option<String>) -> String {
+    match advertised {
+        Some(advertised) if transport.uses_tunnel() => advertised,
+        _ => contacted,
     }
 }
 

@@ -3,6 +3,8 @@
 //! It uses no proxy, no automatic redirects and no retries, and it bounds body sizes and durations. Each failure is
 //! classified as "not sent" or "outcome unknown". Leader discovery is in `master_detector`.
 
+pub(crate) mod tunnel;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -303,17 +305,24 @@ impl Transport {
         bytes: u64,
         body: reqwest::Body,
     ) -> Result<Answer, TransportError> {
-        let builder = self.client.put(format!("{}://{address}{path}", self.scheme()));
+        let tunnel = self.find_tunnel(address).await?;
+        let base = tunnel.as_deref().unwrap_or(address);
+
+        let builder = self.client.put(format!("{}://{base}{path}", self.scheme()));
         let builder = self.authenticate(builder, true).header(CONTENT_LENGTH, bytes);
-        let response = builder.body(body).send().await.map_err(|error| self.classify(address, &error))?;
+        let sent = builder.body(body).send().await;
+        let response = self.check_sent(address, sent).await?;
         read_response(address, response).await
     }
 
     async fn start(&self, address: &str, request: &Request) -> Result<reqwest::Response, SendError> {
+        let tunnel = self.find_tunnel(address).await?;
+        let base = tunnel.as_deref().unwrap_or(address);
+
         let path = &request.path;
         let builder = match &request.body {
             Some(body) => {
-                let url = self.urls.get(self.scheme(), address, path).map_err(|error| {
+                let url = self.urls.get(self.scheme(), base, path).map_err(|error| {
                     SendError::Other(TransportError::NotSent {
                         address: address.to_owned(),
                         reason: error.to_string(),
@@ -322,7 +331,7 @@ impl Transport {
                 self.client.post(url).body(body.clone())
             }
             // GET URLs are not cached: they are rarer, and their queries vary.
-            None => self.client.get(format!("{}://{address}{path}", self.scheme())),
+            None => self.client.get(format!("{}://{base}{path}", self.scheme())),
         };
 
         // In a scheduler call, a driver's token also claims its framework, so only the caller may add it.
@@ -331,7 +340,7 @@ impl Transport {
 
         let sent_ms = uptime_ms();
         let sent = builder.headers(request.headers.clone()).send().await;
-        let response = sent.map_err(|error| self.classify(address, &error))?;
+        let response = self.check_sent(address, sent).await?;
         if let Some(time) = response.headers().get(TIME_HEADER) {
             RoundTrip::since(sent_ms).learn_time(time.as_bytes());
         }

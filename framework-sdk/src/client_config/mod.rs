@@ -10,7 +10,7 @@ mod tests;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use tepui_std_ext::sync::lock;
 use tepui_tls::{JoinToken, Tls};
@@ -18,6 +18,7 @@ use tepui_tls::{JoinToken, Tls};
 pub use self::file::{ClientContext, ClientFile};
 use self::refresh::ContextSource;
 pub use self::selector::ContextSelector;
+use crate::transport::tunnel::RouteTable;
 
 static PROCESS_DEFAULT: Mutex<Option<ClientConfig>> = Mutex::new(None);
 
@@ -57,6 +58,7 @@ pub struct ClientConfig {
     /// The context or variable that switched TLS on, for error messages.
     pub(crate) origin: Option<String>,
     source: Option<Box<ContextSource>>,
+    pub(crate) routes: Option<Arc<RouteTable>>,
 }
 
 impl ClientConfig {
@@ -77,6 +79,12 @@ impl ClientConfig {
         self.tls.get_or_insert_with(|| Tls::pinned(token.pin));
         self.token = Some(token.encode());
         Ok(self)
+    }
+
+    /// Lets clients reach a server through the masters at these addresses, if its own address does not respond. They
+    /// may be forwarded ports or load balancers. [`Self::discover`] does this for the masters that it finds.
+    pub fn with_tunnel(self, entrances: &[String]) -> Self {
+        Self { routes: Some(Arc::new(RouteTable::new(entrances))), ..self }
     }
 
     /// Reads the current context of a client file. Clients add new masters to the file, unless it is read-only.

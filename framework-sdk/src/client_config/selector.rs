@@ -41,7 +41,9 @@ impl ContextSelector<'_> {
     /// 5. The default client file, unless the process is a task, or the masters are given and no context lists one
     /// 6. Plain HTTP
     pub fn resolve(&self) -> Result<ClientConfig> {
-        self.select(&read_variable, true)
+        let config = self.select(&read_variable, true)?;
+        let entrances = config.masters();
+        Ok(config.with_tunnel(&entrances))
     }
 
     /// Returns the path of the selected client file, which may not exist.

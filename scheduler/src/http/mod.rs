@@ -18,6 +18,7 @@ mod proxy;
 pub(crate) mod response;
 pub(crate) mod route;
 pub(crate) mod router;
+mod tunnel;
 mod webhooks;
 
 #[cfg(test)]

@@ -31,6 +31,36 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_AGENT_BODY_BYTES: usize = 2 << 20;
 const MAX_LEADER_BODY_BYTES: usize = 8 << 20;
 
+/// Where an agent is, and how this master speaks to it for a client.
+pub(super) struct AgentAccess {
+    pub(super) address: String,
+    pub(super) authorization: Option<HeaderValue>,
+    /// The agent's certificate, if it has one.
+    pub(super) expect: Option<Expect>,
+}
+
+/// # Errors
+/// 404 for an unknown agent.
+pub(super) fn prepare_agent_access(
+    app: &App,
+    caller: &Caller,
+    id: &AgentId,
+    head: &Parts,
+) -> Result<AgentAccess, HttpError> {
+    let info = app.applied_state.latest().registry.agents.get(id).and_then(|record| record.info.clone());
+    let info = info.ok_or_else(|| HttpError::not_found(format!("agent '{id}' is not registered")))?;
+    let address = tepui_proto::address::join(info.hostname(), info.port());
+
+    let ticket = endpoints::issue_ticket(app, caller, id.as_str(), &head.uri)?;
+    let authorization = match ticket.ticket {
+        Some(ticket) => HeaderValue::try_from(format!("Bearer {ticket}")).ok(),
+        // Mode `off` has no key to sign a ticket with.
+        None => caller.principal().and(head.headers.get(AUTHORIZATION)).cloned(),
+    };
+    let expect = ticket.host_id.map(|id| Expect::Host(HostKind::Agent, id));
+    Ok(AgentAccess { address, authorization, expect })
+}
+
 /// Sends `GET path` to an agent.
 ///
 /// # Errors
@@ -42,25 +72,16 @@ pub(crate) async fn send_to_agent(
     head: &Parts,
     path: &str,
 ) -> Result<Response<Bytes>, HttpError> {
-    let info = app.applied_state.latest().registry.agents.get(id).and_then(|record| record.info.clone());
-    let info = info.ok_or_else(|| HttpError::not_found(format!("agent '{id}' is not registered")))?;
-    let address = tepui_proto::address::join(info.hostname(), info.port());
+    let AgentAccess { address, authorization, expect } = prepare_agent_access(app, caller, id, head)?;
     let permit = app.proxy_permits.try_acquire();
     let _permit =
         permit.map_err(|_| HttpError::unavailable("too many concurrent sandbox reads; retry later"))?;
 
-    let ticket = endpoints::issue_ticket(app, caller, id.as_str(), &head.uri)?;
-    let authorization = match ticket.ticket {
-        Some(ticket) => HeaderValue::try_from(format!("Bearer {ticket}")).ok(),
-        // Mode `off` has no key to sign a ticket with.
-        None => caller.principal().and(head.headers.get(AUTHORIZATION)).cloned(),
-    };
     let mut request = Request::get(path).header(HOST, &address);
     if let Some(value) = authorization {
         request = request.header(AUTHORIZATION, value);
     }
 
-    let expect = ticket.host_id.map(|id| Expect::Host(HostKind::Agent, id));
     let response = async { exchange(connect(app, &address, expect).await?, request).await };
     let reason = match timeout(AGENT_TIMEOUT, Box::pin(response)).await {
         Ok(Ok(response)) => return Ok(response),

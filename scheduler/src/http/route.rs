@@ -39,6 +39,8 @@ pub(crate) enum Route {
     Backup,
     /// A range of a file in a task's sandbox.
     Sandbox,
+    /// A request for another master or for an agent.
+    Tunnel,
     /// The stream of state changes.
     Events,
     /// The JSON views of the dashboard and the CLI.
@@ -123,6 +125,7 @@ impl Route {
             | Route::TepuiOperator
             | Route::Checkpoints
             | Route::Backup
+            | Route::Tunnel
             | Route::Doctor
             | Route::Teardown
             | Route::Machines(_)
@@ -302,6 +305,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/secrets", Tail::None, Route::Secrets),
     ("tepui/v1/secrets/release", Tail::None, Route::SecretRelease),
     ("tepui/v1/streams", Tail::Any, Route::Gateway),
+    ("tepui/v1/tunnel", Tail::Any, Route::Tunnel),
     ("tepui/v1/view", Tail::Any, Route::View),
     ("tepui/v1/wal-directory", Tail::None, Route::WalDirectory),
     ("tepui/v1/webhooks", Tail::None, Route::Webhooks),

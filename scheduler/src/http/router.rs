@@ -21,6 +21,7 @@ use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{clock, forward, gzip, redirect, unknown};
 use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
+use crate::http::tunnel::{self, Destination};
 use crate::http::{App, dashboard, doctor, gateway, metrics, probe, webhooks};
 
 /// Returns the whole public API as one service.
@@ -29,7 +30,13 @@ pub(crate) fn router(app: Arc<App>) -> Router {
     Router::new().fallback(dispatch).with_state(app)
 }
 
-async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
+async fn dispatch(State(app): State<Arc<App>>, mut request: Request) -> Response {
+    if let Some(destination) = tunnel::unwrap_request(&mut request, &app.info.api_address) {
+        let response = Box::pin(pass_on(&app, destination, request)).await.into_response();
+        app.metrics.count_response(response.status());
+        return response;
+    }
+
     let route = route::find(request.uri().path());
     let gzip = gzip::is_accepted(request.headers());
     let has_login_form = request.headers().contains_key(access::SESSION_HEADER);
@@ -70,24 +77,41 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
 }
 
 /// Admits a request and serves it.
-async fn serve(app: &Arc<App>, route: Route, request: Request) -> Result<Response, HttpError> {
+async fn serve(app: &Arc<App>, route: Route, mut request: Request) -> Result<Response, HttpError> {
     let gets_redirects = forward::gets_redirects(route, request.headers());
-    let mut admitted = access::admit(app, route, &request, Freshness::Unconfirmed);
+    let caller = admit(app, route, &mut request, gets_redirects).await?;
+    let response = serve_admitted(app, route, request, &caller, gets_redirects).await.into_response();
+    Ok(access::finish(app, route, caller, response))
+}
+
+/// Admits a request for another server, and sends it there.
+async fn pass_on(app: &App, destination: Destination, mut request: Request) -> Result<Response, HttpError> {
+    let route = destination.route();
+    let caller = admit(app, route, &mut request, false).await?;
+    let response = tunnel::send(app, &caller, &destination, request).await.into_response();
+    Ok(access::finish(app, route, caller, response))
+}
+
+/// The request is borrowed exclusively, because its body is not `Sync`.
+async fn admit(
+    app: &App,
+    route: Route,
+    request: &mut Request,
+    gets_redirects: bool,
+) -> Result<Caller, HttpError> {
+    let mut admitted = access::admit(app, route, request, Freshness::Unconfirmed);
     if !gets_redirects {
         // This standby does not know the token. Once it has caught up, it can decide like the leader.
         if admitted.as_ref().is_err_and(|refusal| refusal.status() == StatusCode::TEMPORARY_REDIRECT) {
             let caught_up = app.read_barrier().await;
-            admitted = caught_up.and_then(|()| access::admit(app, route, &request, Freshness::CaughtUp));
+            admitted = caught_up.and_then(|()| access::admit(app, route, request, Freshness::CaughtUp));
         }
         admitted = admitted.map_err(|refusal| match refusal.status() {
             StatusCode::SERVICE_UNAVAILABLE => refusal.with_class(ErrorClass::NotSent),
             _ => refusal,
         });
     }
-
-    let caller = admitted?;
-    let response = serve_admitted(app, route, request, &caller, gets_redirects).await.into_response();
-    Ok(access::finish(app, route, caller, response))
+    admitted
 }
 
 async fn serve_admitted(
@@ -133,6 +157,7 @@ async fn handle(
         Route::View => Box::pin(views::handle(app, request, caller)).await,
         Route::Actions => Box::pin(actions::handle(app, request, caller)).await,
         Route::Gateway | Route::ApiDescription => Box::pin(gateway::handle(app, request, caller)).await,
+        Route::Tunnel => Err(HttpError::not_found("the tunnel does not lead to this path; see /help")),
         Route::Events => events::handle(app, &request, caller),
         Route::Masters => masters::handle(app, &request),
         Route::Probe(probe) => probe::handle(app, probe, &request),

@@ -1,5 +1,7 @@
 //! Ordinary HTTP clients and web pages on a secure cluster: every master serves them, without a redirect.
 
+mod tunnel;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -81,6 +83,7 @@ async fn every_master_serves_a_client_with_a_valid_token() -> Result<()> {
     check_audit(&test, &client, leader, standby).await?;
     check_refusals(&client, standby).await?;
     check_origins(&client, standby).await?;
+    tunnel::check_guards(&client, leader, standby).await?;
     check_artifacts(&mut test, &client, leader, standby).await
 }
 

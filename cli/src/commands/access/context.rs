@@ -231,8 +231,9 @@ fn read_token(path: Option<&Path>) -> anyhow::Result<String> {
 
 /// Checks the token, and returns a context with the cluster's current CAs and masters.
 async fn fetch_context(contacts: Vec<String>, config: &ClientConfig) -> anyhow::Result<ClientContext> {
-    let client =
-        Client::with_config(contacts.iter().map(|contact| contact.trim_start_matches("https://")), config)?;
+    let contacts: Vec<String> =
+        contacts.iter().map(|contact| contact.trim_start_matches("https://").to_owned()).collect();
+    let client = Client::with_config(&contacts, &config.clone().with_tunnel(&contacts))?;
     let contacts = client.caller().detector().masters();
     let send = |path, body| api::send(client.caller(), path, body, LEADER_TIMEOUT);
 

@@ -97,6 +97,8 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Actions => VIEW,
         // Its handlers make ordinary calls with the caller's credentials.
         Route::Gateway => VIEW,
+        // An agent has each request reviewed. One for a master gets the guard of its own route instead.
+        Route::Tunnel => VIEW,
         Route::Events
         | Route::View
         | Route::Endpoints(_)

@@ -83,6 +83,7 @@ const PAGES: &[Page] = &[
     ("tepui", "v1/security/strict", "POST: switches to mode strict"),
     ("tepui", "v1/security/tokens", "GET or POST: lists and creates tokens"),
     ("tepui", "v1/streams", "GET or POST: lists, submits and manages streams"),
+    ("tepui", "v1/tunnel", "/master/HOST:PORT/PATH or /agent/ID/PATH: passes a request to that server"),
     ("tepui", "v1/view", "GET /NAME: lists and details for the dashboard and the CLI"),
     ("tepui", "v1/agent-check", "tests an agent's link, and takes its report of waits"),
     ("tepui", "v1/wal-directory", "tells an agent whether a WAL directory is obsolete"),

@@ -33,6 +33,7 @@ use crate::http::access::endpoints::AuthEndpoint;
 use crate::http::access::{Caller, client_address};
 use crate::http::api::agent_link::check::CheckRelay;
 use crate::http::route::Route;
+use crate::http::tunnel::Tunnel;
 use crate::replication::role::Role;
 
 /// Request header that tells a standby what to do with a call for the leader: `redirect` or `forward`.
@@ -62,6 +63,7 @@ pub(crate) struct Forwarder {
     /// Separate, so that waiting reads cannot keep out a change or the renewal of a lease.
     long_polls: Arc<Semaphore>,
     pub(crate) checks: CheckRelay,
+    pub(crate) tunnel: Tunnel,
 }
 
 impl Default for Forwarder {
@@ -71,6 +73,7 @@ impl Default for Forwarder {
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
             checks: CheckRelay::default(),
+            tunnel: Tunnel::default(),
         }
     }
 }
