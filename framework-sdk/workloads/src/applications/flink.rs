@@ -185,7 +185,7 @@ async fn deliver(
             "it was submitted by an earlier release, whose JobManager lacks this request; submit it with --replace"
         );
 
-        match job.send(&request).await.map(|response| response.error) {
+        match job.send(&requester.client, &request).await.map(|response| response.error) {
             Ok(None) => return Ok(job),
             Ok(Some(rejection)) => return Err(WorkloadError::conflict(rejection)),
             Err(error) if start.elapsed() >= timeout => return Err(error),

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tepui_proto::failure::Failure;
 use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::call::SendRequest;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverSpec, DriverState};
 use tepui_sdk::v1::{Task, TaskState};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,6 +24,8 @@ const FLINK: &str = "flink";
 const RECORD_KEY: &str = "flink.job";
 const RECORD_FORMAT: u64 = 1;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// A request goes through the leader if the JobManager's port accepts no connection within this time.
+const DIRECT_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -78,6 +81,9 @@ struct ControlAddress {
     port: u16,
     token: String,
     generation: u64,
+    /// The JobManager also takes requests through the leader.
+    #[serde(default)]
+    relayed: bool,
 }
 
 #[derive(Deserialize)]
@@ -223,7 +229,11 @@ impl FlinkJob {
     }
 
     /// Sends a request to the current JobManager. After an error, its outcome is unknown and it can be repeated.
-    pub(super) async fn send(&self, request: &ControlRequest<'_>) -> Result<ControlResponse> {
+    pub(super) async fn send(
+        &self,
+        client: &Client,
+        request: &ControlRequest<'_>,
+    ) -> Result<ControlResponse> {
         let control = self.record.as_ref().and_then(|record| record.control.as_ref()).filter(|control| {
             self.driver.state() == DriverState::DriverRunning
                 && control.generation == self.driver.generation()
@@ -234,8 +244,18 @@ impl FlinkJob {
 
         let message = ControlMessage { request, token: &control.token };
         let exchange = async {
-            let mut stream = TcpStream::connect((control.host.as_str(), control.port)).await?;
-            stream.write_all(&serde_json::to_vec(&message)?).await?;
+            let body = serde_json::to_vec(&message)?;
+            let connecting = TcpStream::connect((control.host.as_str(), control.port));
+            let mut stream = if control.relayed {
+                match tokio::time::timeout(DIRECT_TIMEOUT, connecting).await {
+                    Ok(Ok(stream)) => stream,
+                    _ => return Box::pin(self.send_through_leader(client, body)).await,
+                }
+            } else {
+                connecting.await?
+            };
+
+            stream.write_all(&body).await?;
             stream.shutdown().await?;
             let mut response = Vec::new();
             stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
@@ -249,6 +269,15 @@ impl FlinkJob {
             )
         };
         tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.with_context(context)?.with_context(context)
+    }
+
+    async fn send_through_leader(&self, client: &Client, body: Vec<u8>) -> anyhow::Result<ControlResponse> {
+        let name = self.driver.spec.as_ref().map(|spec| spec.name().to_owned());
+        let request = SendRequest { name, body: Some(body.into()), ..SendRequest::default() };
+        let Some(response) = client.send_request(request).await? else {
+            anyhow::bail!("it did not take the request from the leading master");
+        };
+        Ok(serde_json::from_slice(&response)?)
     }
 }
 

@@ -27,7 +27,9 @@ import org.apache.flink.runtime.jobmaster.JobResult;
 import org.apache.flink.util.ExceptionUtils;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import tepui.client.DriverEnvironment;
 import tepui.client.Json;
+import tepui.client.Masters;
 import tepui.client.Registers;
 
 /**
@@ -43,7 +45,8 @@ final class Application {
     private final JobRecord record;
     private final Warnings warnings;
     private final TaskManagerScheduler taskManagers;
-    private final long generation;
+    private final Masters masters;
+    private final DriverEnvironment driver;
     private final SavepointRequests savepoints;
     private final SharingCheck sharing;
     private final int slotsPerTaskManager;
@@ -52,14 +55,15 @@ final class Application {
     private final Map<JobID, CompletableFuture<JobManagerRunnerResult>> results = new ConcurrentHashMap<>();
 
     Application(Json plan, Registers registers, MetadataStore store, JobRecord record, Warnings warnings,
-            TaskManagerScheduler taskManagers, long generation) {
+            TaskManagerScheduler taskManagers, Masters masters, DriverEnvironment driver) {
         this.plan = plan;
         this.registers = registers;
         this.store = store;
         this.record = record;
         this.warnings = warnings;
         this.taskManagers = taskManagers;
-        this.generation = generation;
+        this.masters = masters;
+        this.driver = driver;
         savepoints = new SavepointRequests(record);
         sharing = new SharingCheck(store, record);
         slotsPerTaskManager = Configuration.fromMap(LaunchPlan.toSettings(plan.get("settings")))
@@ -78,7 +82,7 @@ final class Application {
     /** Accepts requests. They use file systems, so call this only after Flink has loaded its plugins again. */
     void startControlServer(Configuration configuration) throws IOException {
         new ControlServer(record, this, configuration.get(CheckpointingOptions.SAVEPOINT_DIRECTORY))
-                .start(LaunchPlan.findHost(), generation);
+                .start(LaunchPlan.findHost(), masters, driver);
     }
 
     HighAvailabilityServices createHaServices(Configuration configuration, Executor executor) throws IOException {

@@ -119,7 +119,7 @@ public final class JobManagerMain {
 
         HeartbeatServices heartbeats = HeartbeatServices.fromConfiguration(configuration);
         var taskManagers = new TaskManagerScheduler(masters, driver, plan, record, warnings, heartbeats);
-        var application = new Application(plan, registers, store, record, warnings, taskManagers, driver.generation());
+        var application = new Application(plan, registers, store, record, warnings, taskManagers, masters, driver);
         taskManagers.start();
 
         PackagedProgram wrapped = ProgramRunner.wrap(program, configuration, application);
