@@ -9,7 +9,7 @@ from typing import Any
 
 import httpx
 
-from ._transport import Transport, read_records
+from ._transport import DESTINATION, Transport, read_records
 
 MAX_QUEUED_EVENTS = 1024
 MISSED_HEARTBEATS = 3
@@ -24,7 +24,7 @@ class Subscription:
     """Reads the response to `SUBSCRIBE` in a thread, so that the scheduler can wait for an event with a timeout."""
 
     def __init__(self, transport: Transport, response: httpx.Response) -> None:
-        self.address = response.url.netloc.decode()
+        self.address: str = response.request.extensions[DESTINATION]
         self.stream_id = response.headers.get("Mesos-Stream-Id", "")
         # Why the subscription has ended, once it has.
         self.end_reason: str | None = None

@@ -1,7 +1,8 @@
 """Requests to the masters, with failover, redirects, retries and a deadline.
 
 A request is repeated only if that is safe: it certainly had no effect, or it is idempotent. No proxy, `.netrc` or CA
-is taken from the environment, and a redirect is followed only to a master.
+is taken from the environment, and a redirect is followed only to a master. A leader whose own address is silent is
+reached through the tunnel of the master that has named it.
 """
 
 import contextlib
@@ -25,6 +26,7 @@ from . import _tls
 from ._config import DRIVER_TOKEN, Config, has_port, is_address
 from ._connections import REPEATABLE, new_http_client
 from ._master_list import shared_list
+from ._reachability import find_reachable
 from .errors import ConfigError, OutcomeUnknown, TepuiError, Unavailable, error_of
 
 log = logging.getLogger("tepui")
@@ -37,6 +39,9 @@ MAX_RETRY_AFTER = 30.0
 MAX_LEARNED_MASTERS = 64
 MAX_RECORD_BYTES = 64 << 20
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+TUNNEL = "/tepui/v1/tunnel/master"
+# The request extension with the master that a request is for. Its URL may name the entrance of a tunnel instead.
+DESTINATION = "tepui_destination"
 
 
 class Effect(enum.Enum):
@@ -142,6 +147,9 @@ class Transport:
         self._pid = os.getpid()
         self._list = shared_list(config.masters)
         self._current = config.masters[0]
+        self._is_current_checked = False
+        # For each master that is reached through the tunnel, the address of the entrance.
+        self._entrances: dict[str, str] = {}
         self._has_connected = False
         self._context: ssl.SSLContext | None = None
         if config.ca_cert is not None:
@@ -172,7 +180,7 @@ class Transport:
         is_uncertain = False
 
         while True:
-            address = self._current
+            address = self._choose_master(deadline)
             response = None
             remaining = max(deadline - time.monotonic(), MIN_ATTEMPT_TIMEOUT)
             try:
@@ -221,8 +229,30 @@ class Transport:
 
     def send(self, address: str, request: Request, timeout: float) -> httpx.Response:
         """Makes one attempt at one master."""
+        entrance = self._entrances.get(address)
+        if entrance is None:
+            return self._send_to(address, address, request, timeout)
+
+        try:
+            response = self._send_to(address, f"{entrance}{TUNNEL}/{address}", request, timeout)
+            if _is_dead_end(response):
+                raise httpx.ConnectError(f"not reachable, nor through {entrance}: {error_of(response)}")
+        except httpx.RequestError:
+            self._entrances.pop(address, None)
+            raise
+        return response
+
+    def resolve_alias(self, address: str, redirect: httpx.Response) -> str:
+        """Returns the target of a redirect if `address` may be a load balancer's, or else `address`."""
+        target = _redirect_target(redirect)
+        if address in self._list.learned or target not in self._list.learned:
+            return address
+        self._follow(address, redirect)
+        return target
+
+    def _send_to(self, address: str, base: str, request: Request, timeout: float) -> httpx.Response:
         http = self._connect(address, min(timeout, CONNECT_TIMEOUT))
-        url = httpx.URL(f"{'https' if self.config.is_tls else 'http'}://{address}{request.path}")
+        url = httpx.URL(f"{'https' if self.config.is_tls else 'http'}://{base}{request.path}")
         params = {name: value for name, value in request.params.items() if value is not None}
         is_repeatable = request.effect is not Effect.ONCE and not request.is_stream
         prepared = http.build_request(
@@ -231,7 +261,7 @@ class Transport:
             headers={"Accept": "application/json", **self._credentials(request), **request.headers},
             content=request.body() if callable(request.body) else request.body,
             timeout=httpx.Timeout(timeout, connect=min(timeout, CONNECT_TIMEOUT)),
-            extensions={"sni_hostname": _tls.MASTER_NAME, REPEATABLE: is_repeatable},
+            extensions={"sni_hostname": _tls.MASTER_NAME, REPEATABLE: is_repeatable, DESTINATION: address},
         )
 
         response = http.send(prepared, auth=self.config.basic, stream=request.is_stream)
@@ -278,6 +308,38 @@ class Transport:
             if self._current == address:
                 position = masters.index(address) + 1 if address in masters else 0
                 self._current = masters[position % len(masters)]
+                self._is_current_checked = False
+
+    def _choose_master(self, deadline: float) -> str:
+        """Returns the current master. At first and after a failure, that is the next one that accepts a connection."""
+        current = self._current
+        masters = self.masters()
+        if len(masters) == 1:
+            self._is_current_checked = True
+        if self._is_current_checked or current in self._entrances:
+            return current
+
+        position = masters.index(current) if current in masters else 0
+        timeout = min(CONNECT_TIMEOUT, (deadline - time.monotonic()) / 2)
+        found = self._find_reachable(masters[position:] + masters[:position], timeout)
+        with self._lock:
+            if found is not None and self._current == current:
+                self._current = found
+                self._is_current_checked = True
+            return self._current
+
+    def _needs_tunnel(self, entrance: str, target: str) -> bool:
+        """Returns whether `target` responds only through `entrance`. A master of an earlier release has no tunnel."""
+        if self._find_reachable([target, entrance], CONNECT_TIMEOUT) != entrance:
+            return False
+        try:
+            check = Request("GET", f"{TUNNEL}/{target}/health", Effect.READ)
+            return self.send(entrance, check, CONNECT_TIMEOUT).is_success
+        except httpx.RequestError:
+            return False
+
+    def _find_reachable(self, addresses: list[str], timeout: float) -> str | None:
+        return find_reachable(addresses, 443 if self.config.is_tls else 80, timeout)
 
     def _follow(self, address: str, response: httpx.Response) -> str:
         """Moves on to the target of a redirect if it is a master, and returns what happened."""
@@ -288,7 +350,12 @@ class Transport:
         if target == address or target not in self.masters():
             self.avoid(address)
             return f"{address} redirects to {target!r}, which is not one of the other masters"
+
+        entrance = self._entrances.get(address, address)
+        if entrance != target and self._needs_tunnel(entrance, target):
+            self._entrances[target] = entrance
         self._current = target
+        self._is_current_checked = True
         return f"{address} redirects to {target}"
 
     def _learn(self, masters: Iterable[str]) -> None:
@@ -319,6 +386,11 @@ class Transport:
                 self._http = new_http_client(self._context)
                 self._pid = os.getpid()
             return self._http
+
+
+def _is_dead_end(response: httpx.Response) -> bool:
+    """Returns whether a master did not pass a request on."""
+    return response.status_code == 502 and response.headers.get("Tepui-Error-Class") == "NOT_SENT"
 
 
 def _redirect_target(response: httpx.Response) -> str:

@@ -211,6 +211,12 @@ class Scheduler:
         request = post_json(PATH, message, Effect.ONCE, {**self._headers, "Mesos-Stream-Id": subscription.stream_id})
         try:
             response = self._send(subscription.address, request)
+            if response.status_code == 307:
+                # A load balancer may have sent the subscription to the leader, and this call to a standby.
+                leader = self._transport.resolve_alias(subscription.address, response)
+                if leader != subscription.address:
+                    subscription.address = leader
+                    response = self._send(leader, request)
         except httpx.RequestError as error:
             reason = f"{subscription.address}: {str(error) or type(error).__name__}"
             self._transport.avoid(subscription.address)
