@@ -15,6 +15,8 @@ pub const URI_PREFIX: &str = "tepui://artifacts/";
 pub const TOKEN_HEADER: &str = "tepui-artifact-token";
 /// Key of a framework label whose value is an artifact URI. The masters keep that artifact while the framework exists.
 pub const FRAMEWORK_LABEL: &str = "tepui.artifact";
+/// Ends the name of the archive that a client has made of a directory. The rest is the directory's name in the sandbox.
+pub const DIRECTORY_SUFFIX: &str = ".tepui-dir.tar";
 
 /// The SHA-256 of an artifact's content. It is displayed in lowercase hexadecimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

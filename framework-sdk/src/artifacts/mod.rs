@@ -3,6 +3,7 @@
 //! [`upload`] returns entries for `CommandInfo.uris`. The masters keep an artifact while an active driver names it, or
 //! a framework has its [`label`], and for a grace period after that.
 
+mod directory;
 mod local_file;
 mod transfer;
 
@@ -42,6 +43,8 @@ pub enum ArtifactError {
     Missing(String),
     #[error("failed to store {name} on a majority of the masters: {reason}")]
     NotStored { name: String, reason: String },
+    #[error("cannot pack {} for the upload: {cause}", .path.display())]
+    Pack { path: PathBuf, cause: io::Error },
 }
 
 /// Stores files on a majority of the masters, and returns their URIs in order. Content that is already stored is not
@@ -70,7 +73,7 @@ pub fn upload<'a>(
             }
         }
 
-        Ok(stored.into_iter().map(|(file, id, _)| id.to_uri(&file.name, file.executable)).collect())
+        Ok(stored.into_iter().map(|(file, id, _)| file.to_uri(id)).collect())
     })
 }
 

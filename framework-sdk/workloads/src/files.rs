@@ -6,17 +6,39 @@ use std::io::Read;
 use tepui_sdk::artifacts::{self, LocalFile, check_names};
 use tepui_sdk::v1::command_info::Uri;
 
-use crate::error::Result;
+use crate::error::{Result, require};
 use crate::requester::{Notices, Requester};
 
 /// Files of at least this total size take long enough to be announced.
 const ANNOUNCE_BYTES: u64 = 32 << 20;
 /// The kernel reads no more of a `#!` line.
 const MAX_SHEBANG_BYTES: u64 = 256;
+/// The length of `artifacts` in a stream file.
+const MAX_STREAM_FILES: usize = 64;
 
-/// Parses and checks the values of `--file`, without contacting a master.
+/// Parses and checks the values of `--file`, without contacting a master. A directory becomes one archive.
 pub fn parse_all(flags: &[String], notices: &Notices) -> Result<Vec<LocalFile>> {
-    let files = flags.iter().map(|flag| LocalFile::parse(flag)).collect::<Result<Vec<_>, _>>()?;
+    let files = flags.iter().map(|flag| LocalFile::parse_or_pack(flag)).collect::<Result<Vec<_>, _>>()?;
+    check(files, notices)
+}
+
+/// Like [`parse_all`], but a directory stands for its files, because the paths of a stream name single uploads.
+pub fn parse_for_stream(flags: &[String], notices: &Notices) -> Result<Vec<LocalFile>> {
+    let mut files = Vec::new();
+    for flag in flags {
+        files.extend(LocalFile::parse_or_list(flag)?);
+    }
+
+    require!(
+        files.len() <= MAX_STREAM_FILES,
+        Invalid,
+        "--file names {} files, and a stream takes at most {MAX_STREAM_FILES}; name only those that it reads",
+        files.len()
+    );
+    check(files, notices)
+}
+
+fn check(files: Vec<LocalFile>, notices: &Notices) -> Result<Vec<LocalFile>> {
     check_names(files.iter().map(|file| file.name.as_str()))?;
 
     // Only a warning: the script still works if the command names its interpreter, as in `python3 job.py`.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tepui_job_file::Problem;
 use tepui_jobs_core::spec::{FetchUri, TaskTemplate};
-use tepui_proto::artifact::ArtifactId;
+use tepui_proto::artifact::{ArtifactId, DIRECTORY_SUFFIX};
 
 use super::{JobFile, Upload};
 
@@ -30,7 +30,7 @@ pub(super) fn find_in_fetch(task: &TaskTemplate, uploads: &[Upload]) -> Vec<Coll
 }
 
 fn find_collision(task: &TaskTemplate, file: &FetchUri, key: String, is_local: bool) -> Option<Collision> {
-    let name = file.file_name();
+    let name = file.file_name().trim_end_matches(DIRECTORY_SUFFIX);
     let is_below = |volume: &str| Path::new(name).starts_with(volume.trim_start_matches("./"));
     let is_above = |volume: &str| Path::new(volume.trim_start_matches("./")).starts_with(name);
     let overlaps = |volume: &&String| is_below(volume) || is_above(volume);

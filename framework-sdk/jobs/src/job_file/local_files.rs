@@ -41,7 +41,7 @@ impl Upload {
     /// Returns the entry that puts the file into the sandbox.
     pub fn to_fetch(&self, extract: bool) -> FetchUri {
         // An agent unpacks no executable file, and some file systems call every file executable.
-        let extract = extract && self.is_archive();
+        let extract = self.file.is_packed_directory() || (extract && self.is_archive());
         let executable = self.file.executable && !extract;
         let uri = self.id.to_uri(&self.file.name, executable).value.unwrap_or_default();
         FetchUri { uri, extract, executable, cache: true, output_file: Some(self.file.name.clone()) }
@@ -105,6 +105,13 @@ pub(super) fn is_local(uri: &str) -> bool {
 }
 
 fn resolve_fetch(entry: &mut FetchUri, dir: &Path) -> Result<Upload, ArtifactError> {
+    let whole_path = dir.join(&entry.uri);
+    if whole_path.is_dir() {
+        let upload = Upload::new(LocalFile::pack(&whole_path, entry.output_file.as_deref())?)?;
+        *entry = upload.to_fetch(true);
+        return Ok(upload);
+    }
+
     let mut file = LocalFile::new(dir.join(entry.uri.trim_start_matches("./")))?;
     if let Some(name) = &entry.output_file {
         file.name.clone_from(name);

@@ -4,6 +4,7 @@ import hashlib
 import io
 import os
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import quote
 
+from . import _directory
 from ._config import StrPath
 from ._transport import Effect, Request, Transport
 from .errors import Invalid, NotFound, Unavailable
@@ -36,7 +38,8 @@ class Artifact:
 
     def to_fetch(self) -> dict[str, Any]:
         """Returns the settings that a job's `fetch` and a command's `uris` have in common."""
-        return {"executable": self.executable, "extract": False, "cache": True, "output_file": self.name}
+        extract = self.name.endswith(_directory.SUFFIX)
+        return {"executable": self.executable, "extract": extract, "cache": True, "output_file": self.name}
 
 
 def parse_files(files: Iterable[StrPath]) -> list[tuple[Path, str]]:
@@ -51,10 +54,7 @@ def parse_files(files: Iterable[StrPath]) -> list[tuple[Path, str]]:
 
 def upload_file(transport: Transport, path: Path, name: str, key: str) -> Artifact:
     """Stores a local file on a majority of the masters. `key` is the setting that names it."""
-    if any(part in ("", ".", "..") for part in name.split("/")) or name.split("/")[0] in ("stdout", "stderr"):
-        reason = "it must be a relative path without `.` or `..`, and not stdout or stderr"
-        raise Invalid(f"{key}: {name!r} cannot be a file's name in the sandbox: {reason}", code="invalid_file", key=key)
-
+    _check_name(name, key)
     try:
         mode = path.stat().st_mode
         if not stat.S_ISREG(mode):
@@ -65,9 +65,31 @@ def upload_file(transport: Transport, path: Path, name: str, key: str) -> Artifa
         raise Invalid(f"{key}: cannot read {path}: {error.strerror}", code="invalid_file", key=key) from None
 
 
+def upload_path(transport: Transport, path: Path, name: str, key: str) -> Artifact:
+    """Like `upload_file`, but stores a directory as an archive that unpacks to `name`."""
+    if not path.is_dir():
+        return upload_file(transport, path, name, key)
+
+    name = path.resolve().name if name in ("", "..") else name
+    _check_name(name, key)
+    with tempfile.NamedTemporaryFile() as archive:
+        try:
+            _directory.pack(path, name, archive)
+        except OSError as error:
+            reason = f"cannot pack {error.filename or path}: {error.strerror}"
+            raise Invalid(f"{key}: {reason}", code="invalid_file", key=key) from None
+        return upload_file(transport, Path(archive.name), name + _directory.SUFFIX, key)
+
+
 def upload_bytes(transport: Transport, content: bytes, name: str) -> Artifact:
     """Stores bytes on a majority of the masters."""
     return Artifact(_store(transport, lambda: io.BytesIO(content)), name)
+
+
+def _check_name(name: str, key: str) -> None:
+    if any(part in ("", ".", "..") for part in name.split("/")) or name.split("/")[0] in ("stdout", "stderr"):
+        reason = "it must be a relative path without `.` or `..`, and not stdout or stderr"
+        raise Invalid(f"{key}: {name!r} cannot be a file's name in the sandbox: {reason}", code="invalid_file", key=key)
 
 
 def _store(transport: Transport, open_content: Callable[[], IO[bytes]]) -> str:

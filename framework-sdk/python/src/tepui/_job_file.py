@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ._artifacts import parse_files, upload_file
+from ._artifacts import parse_files, upload_file, upload_path
 from ._config import MAX_FILE_BYTES, StrPath
 from ._transport import Transport
 from .errors import Invalid
@@ -70,7 +70,7 @@ class JobFile:
                     is_changed = True
 
         for path, name in extra:
-            artifact = upload_file(transport, path, name, "files")
+            artifact = upload_path(transport, path, name, "files")
             _append(table, "fetch", {"uri": artifact.uri, **artifact.to_fetch()})
 
         if is_changed:
@@ -108,11 +108,11 @@ class JobFile:
 
     def _upload_fetch(self, transport: Transport, entry: dict[str, Any], key: str) -> dict[str, Any]:
         path = self._directory / entry["uri"]
-        artifact = upload_file(transport, path, str(entry.get("output_file", path.name)), key)
+        artifact = upload_path(transport, path, str(entry.get("output_file", path.name)), key)
 
         # An agent unpacks no executable file, and some file systems call every file executable.
         wants_extraction = entry.get("extract", True) is True and entry.get("executable") is not True
-        extract = wants_extraction and artifact.name.endswith(ARCHIVES)
+        extract = path.is_dir() or (wants_extraction and artifact.name.endswith(ARCHIVES))
         artifact = replace(
             artifact, executable=(artifact.executable or entry.get("executable") is True) and not extract
         )

@@ -67,7 +67,7 @@ async fn run_delivers_files_unchanged_and_explains_what_it_cannot_upload() -> an
     fixture.write("large", vec![0; 20 << 20])?;
     fixture.write("fourth", "4")?;
     for (flag, expected) in [
-        (".", "is a directory"),
+        (".#../x", "relative path"),
         ("absent", "cannot read absent"),
         ("/dev/null", "not a regular file"),
         ("data --file job#data", "the same name"),

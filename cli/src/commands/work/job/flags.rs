@@ -30,7 +30,7 @@ impl DriverArgs {
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UploadFlags {
-    /// Upload a file into the sandbox of every task. Later runs of the job keep it. May be repeated.
+    /// Upload a file or a directory into the sandbox of every task. Later runs of the job keep it. May be repeated.
     #[arg(long = "file", value_name = "PATH[#NAME]")]
     files: Vec<String>,
     /// Like --file, for a tar or zip archive that is unpacked in the sandbox. May be repeated.
@@ -58,7 +58,7 @@ impl UploadFlags {
             self.archives.is_empty(),
             "--archive does not apply to a stream; upload each file with --file"
         );
-        Ok(files::parse_all(&self.files, &output::notices())?)
+        Ok(files::parse_for_stream(&self.files, &output::notices())?)
     }
 }
 

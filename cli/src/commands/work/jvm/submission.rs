@@ -137,7 +137,7 @@ impl DriverArgs {
     ) -> anyhow::Result<DriverSpec> {
         let mut spec = self.build_spec(installation, &submission)?;
         let named = submission.files.iter().map(|(path, name)| LocalFile::named(path, name));
-        let flagged = self.file.iter().map(|flag| LocalFile::parse(flag));
+        let flagged = self.file.iter().map(|flag| LocalFile::parse_or_pack(flag));
         let mut local = named.chain(flagged).collect::<Result<Vec<_>, _>>()?;
         local.push(LocalFile::new(installation.build_plugin().await?)?);
 

@@ -38,7 +38,7 @@ pub(crate) async fn submit_file(
     flags: &SubmitFlags,
     cluster: &ClientArgs,
 ) -> anyhow::Result<ExitCode> {
-    let local_files = files::parse_all(&flags.file, &output::notices())?;
+    let local_files = files::parse_for_stream(&flags.file, &output::notices())?;
     let job = WorkloadFile::read(path, output::notices())?.parse_stream()?;
     let host = HostOptions {
         user: flags.user.as_deref(),

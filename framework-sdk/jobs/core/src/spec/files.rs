@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tepui_jobs_status::UploadedFile;
+use tepui_proto::artifact::DIRECTORY_SUFFIX;
 use tepui_proto::template::{self, TemplateError};
 
 use super::{FetchUri, JobSpec};
@@ -28,6 +29,11 @@ impl FetchUri {
     pub fn file_name(&self) -> &str {
         let path = self.uri.trim().split(['?', '#']).next().unwrap_or_default();
         self.output_file.as_deref().unwrap_or_else(|| path.rsplit('/').next().unwrap_or_default())
+    }
+
+    /// Returns whether an upload is one of `--archive`. A directory is unpacked too, but is replaced like a file.
+    fn is_archive(&self) -> bool {
+        self.extract && !self.file_name().ends_with(DIRECTORY_SUFFIX)
     }
 }
 
@@ -70,9 +76,9 @@ impl JobSpec {
         let task = &mut self.task;
         if !clears && let Some(current) = current {
             // A new release has another name, and must not be mixed with the previous one.
-            let has_archive = task.uploads.iter().any(|new| new.extract);
+            let has_archive = task.uploads.iter().any(FetchUri::is_archive);
             let is_replaced = |old: &FetchUri| {
-                (old.extract && has_archive)
+                (old.is_archive() && has_archive)
                     || task.uploads.iter().chain(&task.fetch).any(|new| new.file_name() == old.file_name())
             };
             let kept: Vec<_> = current.task.uploads.iter().filter(|old| !is_replaced(old)).cloned().collect();
@@ -80,6 +86,8 @@ impl JobSpec {
         }
 
         // Archives are unpacked in the order of their flags. The order of other files must not make a new version.
-        task.uploads.sort_by_cached_key(|file| (!file.extract).then(|| file.file_name().to_owned()));
+        task.uploads.sort_by_cached_key(|file| {
+            (!file.is_archive()).then(|| (!file.extract, file.file_name().to_owned()))
+        });
     }
 }
