@@ -3,6 +3,8 @@
 //! A *fixed port* is one whose number matters, and which may lie outside the agent's `ports` resource. A task claims
 //! its fixed ports with a label. A reservation with the same label, a *stand-in*, claims them between tasks.
 
+use std::collections::BTreeSet;
+
 use crate::resources::Identity;
 use crate::v1;
 
@@ -30,6 +32,22 @@ pub fn parse_task_ports(labels: Option<&v1::Labels>) -> Vec<u16> {
     let label =
         labels.and_then(|labels| labels.labels.iter().rfind(|label| label.key() == FIXED_PORTS_LABEL));
     label.map_or_else(Vec::new, |label| parse_ports(label.value()))
+}
+
+/// Returns the host ports of a task in ascending order: its fixed ports, and those of its resources but the stand-ins.
+#[must_use]
+pub fn list_task_ports(task: &v1::Task) -> BTreeSet<u64> {
+    let is_stand_in = |resource: &v1::Resource| {
+        let reservations = resource.reservations.iter().chain(&resource.reservation);
+        let mut labels = reservations.flat_map(|reservation| &reservation.labels).flat_map(|all| &all.labels);
+        labels.any(|label| label.key() == FIXED_PORTS_LABEL)
+    };
+
+    let resources =
+        task.resources.iter().filter(|resource| resource.name() == "ports" && !is_stand_in(resource));
+    let ranges = resources.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
+    let assigned = ranges.flat_map(|range| range.begin()..=range.end()).take(usize::from(u16::MAX));
+    assigned.chain(parse_task_ports(task.labels.as_ref()).into_iter().map(u64::from)).collect()
 }
 
 /// Returns the ports for which a resource is a stand-in.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tepui_proto::resources::Resources;
+use tepui_proto::placement::list_task_ports;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
@@ -65,14 +65,34 @@ pub(crate) fn format_health(task: &v1::Task) -> &'static str {
 
 /// Formats the host ports: `31000,31005-31007`.
 pub(crate) fn format_ports(task: &v1::Task) -> String {
-    let ranges = Resources::from_proto(&task.resources).unwrap_or_default().ports().to_proto().range;
-    let format_range = |range: &v1::value::Range| match (range.begin(), range.end()) {
+    let ports = Vec::from_iter(list_task_ports(task));
+    let format_range = |range: &[u64]| match (range[0], range[range.len() - 1]) {
         (begin, end) if begin == end => begin.to_string(),
         (begin, end) => format!("{begin}-{end}"),
     };
-    if ranges.is_empty() {
+    if ports.is_empty() {
         "-".to_owned()
     } else {
-        ranges.iter().map(format_range).collect::<Vec<_>>().join(",")
+        ports.chunk_by(|port, next| port + 1 == *next).map(format_range).collect::<Vec<_>>().join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tepui_proto::placement::format_fixed_ports;
+    use tepui_proto::resources::Resources;
+
+    use super::*;
+
+    #[test]
+    fn a_fixed_port_is_shown_in_place_of_its_stand_in() {
+        let labels = Some(v1::Labels { labels: vec![format_fixed_ports([5432].into_iter())] });
+        let mut resources = Resources::parse("ports:[31537-31537]").unwrap().to_proto();
+        resources[0]
+            .reservations
+            .push(v1::resource::ReservationInfo { labels: labels.clone(), ..Default::default() });
+        resources.extend(Resources::parse("ports:[31000-31002]").unwrap().to_proto());
+
+        assert_eq!(format_ports(&v1::Task { labels, resources, ..Default::default() }), "5432,31000-31002");
     }
 }

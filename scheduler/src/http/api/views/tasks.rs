@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tepui_http::HttpError;
 use tepui_proto::job_driver;
 use tepui_proto::outcome::ErrorClass;
+use tepui_proto::placement::list_task_ports;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{Task, TaskState, TaskStatus};
 use tepui_scheduler_core::authorization::Action;
@@ -161,9 +162,7 @@ fn get_time_ms(status: &TaskStatus) -> Option<u64> {
 
 /// Returns the host ports, with the names that the task's discovery information gives them.
 fn list_ports(task: &Task) -> Vec<HostPort> {
-    let resources = task.resources.iter().filter(|resource| resource.name() == "ports");
-    let ranges = resources.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
-    let ports = ranges.flat_map(|range| range.begin()..=range.end()).take(MAX_PORTS).map(|number| {
+    let ports = list_task_ports(task).into_iter().take(MAX_PORTS).map(|number| {
         let mut named = task.discovery.iter().flat_map(|info| &info.ports).flat_map(|ports| &ports.ports);
         let name =
             named.find(|port| u64::from(port.number()) == number).and_then(|port| port.name.as_deref());
