@@ -227,7 +227,10 @@ pub async fn purge(client: &Client, name: &str) -> anyhow::Result<bool> {
 }
 
 /// Returns whether [`purge`] has closed the job's store.
-pub(crate) async fn is_purged(client: &Client, name: &str) -> Result<bool, CheckpointError> {
+///
+/// # Errors
+/// If the store cannot be read.
+pub async fn is_purged(client: &Client, name: &str) -> Result<bool, CheckpointError> {
     let Some(store) = open_store(client, name).await? else { return Ok(false) };
     Ok(store.list(PURGE_MARKERS).await?.files.contains_key(&format!("{STATE_DIR}.{ABOVE_ALL_BATCHES}")))
 }

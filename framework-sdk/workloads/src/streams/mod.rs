@@ -17,7 +17,8 @@ pub use self::goal::Goal;
 pub use self::planning::{StreamCheck, StreamPlan, check, plan};
 pub use self::repairs::{dismiss, ensure_raised, purge, realign, reset_watermark};
 pub use self::report::{
-    DEFAULT_BATCHES, StreamReport, fetch_stall, fetch_stream, fetch_with_batches, is_stopped,
+    DEFAULT_BATCHES, StreamReport, describe_resumption, fetch_stall, fetch_stream, fetch_with_batches,
+    is_stopped,
 };
 pub use self::rows::{DEFAULT_TAIL_ROWS, RowTable, TailReport, read_table, read_tail};
 pub use self::savepoints::{PUBLISH_TIMEOUT, ensure_credentials, take_savepoint};

@@ -1,6 +1,7 @@
 //! The progress of a stream, read from its registers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,6 +11,7 @@ use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::{Driver, DriverState};
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_streaming::checkpoint;
 use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 use tepui_streaming::submit::is_publish_only;
 
@@ -18,6 +20,7 @@ use crate::error::{Context, ErrorKind, Result};
 use crate::{api, drivers};
 
 pub const DEFAULT_BATCHES: usize = 15;
+const PURGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state and the progress of a stream.
 #[derive(Serialize)]
@@ -108,6 +111,19 @@ pub async fn fetch_stall(client: &Client, driver: &Driver) -> Result<Option<Stri
 
 pub fn is_stopped(driver: &Driver) -> bool {
     driver.state() == DriverState::DriverFinished && driver.spec.as_ref().is_some_and(is_publish_only)
+}
+
+/// Says how a stopped stream runs again.
+pub async fn describe_resumption(client: &Client, name: &str) -> String {
+    let lookup = Box::pin(checkpoint::is_purged(client, name));
+    match tokio::time::timeout(PURGE_LOOKUP_TIMEOUT, lookup).await {
+        Ok(Ok(true)) => {
+            format!("its checkpoint was purged, and `tepui kill-driver {name} --remove` frees its name")
+        }
+        Ok(Ok(false)) => "`tepui job run FILE` resumes it".to_owned(),
+        // Only its owner may read the checkpoint.
+        _ => "`tepui job run FILE` resumes it, unless it was purged".to_owned(),
+    }
 }
 
 /// Reads a register. One that is missing reads as the default.

@@ -125,8 +125,8 @@ async fn list(scope: &JobScope, format: Format) -> anyhow::Result<String> {
         let Some(spec) = &driver.spec else { continue };
         // The caller may lack the right to read registers. That must not hide the other rows.
         let (state, details) = match Box::pin(streams::fetch_stall(client, driver)).await {
-            Ok(stall) => stream_status::describe_state(driver, stall.as_deref()),
-            Err(error) if error.is_withheld() => stream_status::describe_state(driver, None),
+            Ok(stall) => stream_status::describe_state(client, driver, stall.as_deref()).await,
+            Err(error) if error.is_withheld() => stream_status::describe_state(client, driver, None).await,
             Err(error) => ("UNKNOWN", error.describe()),
         };
         table.row([

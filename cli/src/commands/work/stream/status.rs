@@ -13,14 +13,13 @@ use tepui_streaming::infer::escape_controls;
 use tepui_streaming::submit::is_stream;
 use tepui_workloads::drivers;
 use tepui_workloads::streams::{
-    Backlog, DEFAULT_BATCHES, StreamReport, fetch_stream, fetch_with_batches, is_stopped,
+    Backlog, DEFAULT_BATCHES, StreamReport, describe_resumption, fetch_stream, fetch_with_batches, is_stopped,
 };
 
 use crate::args::ClientArgs;
 use crate::output::{self, Format, Table, quantity};
 use crate::watch::WatchFlag;
 
-const RESUME_HINT: &str = "`tepui job run FILE` resumes it";
 /// A watermark that is older belongs to historical or generated input, whose time says more than its age.
 const MAX_SHOWN_LAG_MS: u64 = 7 * 24 * 3_600_000;
 
@@ -71,7 +70,8 @@ pub(crate) async fn render_list(
     for driver in drivers {
         streams.push(fetch_stream(client, driver).await?);
     }
-    output::render(format, &streams, || render_overview(&streams))
+    let overview = render_overview(&streams) + &describe_stops(client, &streams).await;
+    output::render(format, &streams, || overview)
 }
 
 /// Renders a stream with its recent batches.
@@ -85,19 +85,37 @@ pub(crate) async fn render_one(
     let driver = drivers.first().with_context(|| format!("driver {name:?} not found"))?;
 
     let streams = [fetch_with_batches(client, driver, batches).await?];
-    output::render(format, &streams, || render_overview(&streams) + &render_batches(&streams[0], batches))
+    let overview = render_overview(&streams) + &describe_stops(client, &streams).await;
+    output::render(format, &streams, || overview + &render_batches(&streams[0], batches))
 }
 
 /// Returns the state and the details of a stream for the table of `tepui job status`.
-pub(crate) fn describe_state(driver: &Driver, stall: Option<&str>) -> (&'static str, String) {
+pub(crate) async fn describe_state(
+    client: &Client,
+    driver: &Driver,
+    stall: Option<&str>,
+) -> (&'static str, String) {
     if is_stopped(driver) {
-        return ("STOPPED", RESUME_HINT.to_owned());
+        let name = driver.spec.as_ref().map_or("", |spec| spec.name());
+        return ("STOPPED", describe_resumption(client, name).await);
     }
+    describe_activity(driver, stall)
+}
 
+fn describe_activity(driver: &Driver, stall: Option<&str>) -> (&'static str, String) {
     match stall {
         Some(reason) => ("STALLED", format!("waiting for {}", escape_controls(reason))),
         None => (drivers::state_name(driver), drivers::describe(driver).unwrap_or_default()),
     }
+}
+
+async fn describe_stops(client: &Client, streams: &[StreamReport]) -> String {
+    let mut text = String::new();
+    for StreamReport { name, .. } in streams.iter().filter(|stream| stream.is_stopped) {
+        let remedy = describe_resumption(client, name).await;
+        text.push_str(&format!("\n{name} was stopped on request; {remedy}\n"));
+    }
+    text
 }
 
 fn render_overview(streams: &[StreamReport]) -> String {
@@ -143,9 +161,6 @@ fn render_overview(streams: &[StreamReport]) -> String {
 
     let mut text = table.render();
     for stream in streams {
-        if stream.is_stopped {
-            text.push_str(&format!("\n{} was stopped on request; {RESUME_HINT}\n", stream.name));
-        }
         if !stream.receivers.is_empty() {
             let urls: Vec<&str> = stream.receivers.iter().map(|receiver| receiver.url.as_str()).collect();
             text.push_str(&format!("\n{} receives at {}\n", stream.name, escape_controls(&urls.join(", "))));
@@ -245,7 +260,7 @@ mod tests {
         let driver = |state: DriverState| Driver { state: Some(state as i32), ..Default::default() };
 
         let describe = |driver: &Driver, note: &StallNote| {
-            describe_state(driver, note.current_reason(driver.state(), 0))
+            describe_activity(driver, note.current_reason(driver.state(), 0))
         };
 
         let running = driver(DriverState::DriverRunning);

@@ -136,8 +136,8 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     // If the store is unavailable, the driver finds out later.
     if job.checkpoint.is_in_cluster() && Box::pin(is_purged(client, &job.name)).await.unwrap_or(false) {
         let message = format!(
-            "the checkpoint of {} was purged; give the job another `name`, to start from scratch or, unless its \
-             source is `http` or `tcp`, with `--from`",
+            "the checkpoint of {0} was purged; free the name with `tepui kill-driver {0} --remove` or choose \
+             another `name`, to start from scratch or, unless its source is `http` or `tcp`, with `--from`",
             job.name
         );
         return Err(SubmitConflict::new("name", message).into());
