@@ -39,7 +39,13 @@ pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
 
     // Another master may just have created a driver.
     lookup::forget(&call);
-    let mut drivers = Box::pin(lookup::select_drivers(&call)?.list_drivers()).await?;
+    let scope = lookup::select_drivers(&call)?;
+    let mut drivers = Box::pin(scope.list_drivers()).await?;
+    let mut owners = Vec::new();
+    if drivers.is_empty() {
+        owners.extend(Box::pin(scope.list_owners()).await?);
+    }
+
     drivers.retain(|driver| driver.driver_name() >= start.driver.as_str());
     drivers.sort_by(|left, right| left.driver_name().cmp(right.driver_name()));
 
@@ -61,7 +67,7 @@ pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
                     continue;
                 }
                 if items.len() == limit {
-                    return Ok(Reply::ok(&JobList { items, next_cursor: Some(last.encode()) }));
+                    return Ok(Reply::ok(&JobList { items, next_cursor: Some(last.encode()), owners }));
                 }
 
                 last = Cursor { driver: driver.driver_name().to_owned(), job: job.name.clone() };
@@ -69,7 +75,7 @@ pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
             }
         }
     }
-    Ok(Reply::ok(&JobList { items, next_cursor: None }))
+    Ok(Reply::ok(&JobList { items, next_cursor: None, owners }))
 }
 
 /// Returns a text that sorts before all names with this prefix, and after all smaller names. Names are ASCII.

@@ -43,6 +43,8 @@ pub(super) struct JobList {
     pub(super) items: Vec<JobSummary>,
     /// Null on the last page.
     pub(super) next_cursor: Option<String>,
+    /// If the caller has never had a job, the values of `owner` that list those of others.
+    pub(super) owners: Vec<String>,
 }
 
 /// The result of waiting.

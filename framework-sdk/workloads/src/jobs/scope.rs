@@ -86,6 +86,13 @@ impl JobScope {
         self.role.as_ref().is_none_or(|selected| selected == role)
     }
 
+    /// Returns the owners of the visible job drivers.
+    pub async fn list_owners(&self) -> Result<BTreeSet<String>> {
+        let specs = self.client().get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
+        let specs = specs.filter(|spec| job_driver::is_reserved(spec.name()));
+        Ok(specs.map(|spec| spec.principal().to_owned()).collect())
+    }
+
     /// Returns a line that names the owners of the visible job drivers and streams, if there are any.
     pub async fn describe_owners(&self) -> Result<String> {
         let specs = self.client().get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);

@@ -3,6 +3,7 @@
 //! Any master serves GET_DRIVERS, GET_RAFT, GET_ROLE_POLICIES, RAFT_SNAPSHOT, and a local or consistent STATE_GET or
 //! STATE_LIST. All other calls are forwarded or redirected to the leader.
 
+mod job_reads;
 mod register_reads;
 pub(super) mod relay;
 mod role_policies;

@@ -1,4 +1,4 @@
-//! SEND_REQUEST and POLL_REQUESTS: authorizes both ends of the request relay. The leader never reads a request's body.
+//! SEND_REQUEST and POLL_REQUESTS: authorizes both ends of the request relay. The leader reads only viewers' requests.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use tepui_scheduler_core::{OperatorCall, Registry};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::register_reads::{redirect_to_leader, wait_for_other_role};
-use super::require_field;
+use super::{job_reads, require_field};
 use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::response::respond;
 use crate::replication::role::Role;
 use crate::runtime::request_relay::Recipient;
-use crate::view::registers::runs_stream;
+use crate::view::registers::{self, runs_stream};
 use crate::view::viewer::{Identity, Viewer, driver_object};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,14 +69,21 @@ pub(crate) async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<R
     }
 
     let latest = app.applied_state.latest();
-    let mut mailbox = app.relay.open(authorize(app, caller, &latest.registry, request)?);
-    let response = mailbox.send(latest.registry.epoch, request.body(), request.read_only());
+    let viewer_read = job_reads::admit(caller, &latest.registry, request);
+    let (recipient, body) = match &viewer_read {
+        Some((recipient, body)) => (recipient.clone(), body.as_slice()),
+        None => (authorize(app, caller, &latest.registry, request)?, request.body()),
+    };
+
+    let mut mailbox = app.relay.open(recipient);
+    let response = mailbox.send(latest.registry.epoch, body, request.read_only());
     let response =
         response.ok_or_else(|| HttpError::too_many_requests("too many requests wait for drivers"))?;
 
     drop((call, latest));
     budget::release_call();
     let Ok(Ok(body)) = timeout(RESPONSE_TIMEOUT, response).await else { return Ok(Vec::new()) };
+    let body = if viewer_read.is_some() { registers::to_redacted_bytes(&body) } else { body };
     Ok(vec![RelayedMessage { id: Some(String::new()), body: Some(body), read_only: None }])
 }
 
