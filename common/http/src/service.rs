@@ -107,7 +107,7 @@ impl RunningHandler {
     ) -> Result<Response, Infallible> {
         let mut response = self.future.as_mut().expect("the handler has not run yet").await?;
         self.future = None;
-        reuse.discard_rest(response.status()).await;
+        reuse.discard_rest(&mut response).await;
         reuse.announce(&mut response);
 
         let length = response.body().size_hint().exact();

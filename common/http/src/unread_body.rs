@@ -4,7 +4,8 @@
 //! `Connection: close` in that head, a client puts the connection back into its pool and loses its next request.
 //!
 //! In HTTP/2, hyper resets the stream after the response. The protocol allows that, but curl reports the reset instead
-//! of the response. So the rest of the body is discarded before the response is sent.
+//! of the response. So the rest of the body is discarded before the response is sent. If it is too large for that,
+//! the response comes first, and the reset a moment later.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,19 +14,23 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, CONTENT_LENGTH};
 use axum::http::{HeaderValue, Request, StatusCode, Version};
 use axum::response::Response;
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Hyper discards an unread body of up to this size, which arrives with its head, and keeps the connection.
 const DISCARDED_BYTES: u64 = 4 << 10;
 /// A 429 does not wait for more than this of an HTTP/2 body, because its purpose is to slow the client down.
 const MAX_THROTTLED_BYTES: u64 = 1 << 20;
+/// A 413 does not wait for more than this, which may not arrive in time.
+const MAX_OVERSIZED_BYTES: u64 = 64 << 20;
+const RESET_DELAY: Duration = Duration::from_secs(1);
 /// How long a response waits for the rest of an HTTP/2 body, and for each of its frames.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 const DISCARD_PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,11 +83,31 @@ pub(crate) fn track(request: Request<Incoming>) -> (Request<Body>, Reuse) {
     (TrackedBody::wrap(request, IfUnread::Flag(unread.clone())), Reuse::UnlessUnread(unread))
 }
 
+/// Keeps a stream open after the bytes of its response, so that the client reads them and stops sending.
+fn delay_reset(response: &mut Response, unread: Incoming) {
+    let body = std::mem::take(response.body_mut());
+    if let Some(length) = body.size_hint().exact() {
+        response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
+
+    let pause = stream::once(async move {
+        sleep(RESET_DELAY).await;
+        drop(unread);
+        Ok(Bytes::new())
+    });
+    *response.body_mut() = Body::from_stream(body.into_data_stream().chain(pause));
+}
+
 impl Reuse {
     /// Discards what the handler has left of an HTTP/2 body, for a limited time.
-    pub(crate) async fn discard_rest(&mut self, status: StatusCode) {
+    pub(crate) async fn discard_rest(&mut self, response: &mut Response) {
         let Reuse::AfterDiscarding(returned) = self else { return };
         let Ok(mut body) = returned.try_recv() else { return };
+
+        let status = response.status();
+        if status == StatusCode::PAYLOAD_TOO_LARGE && body.size_hint().lower() > MAX_OVERSIZED_BYTES {
+            return delay_reset(response, body);
+        }
 
         let is_large = body.size_hint().lower() > MAX_THROTTLED_BYTES;
         if status == StatusCode::REQUEST_TIMEOUT || (status == StatusCode::TOO_MANY_REQUESTS && is_large) {
