@@ -7,12 +7,13 @@ use tepui_sdk::artifacts::{self, LocalFile, check_names};
 use tepui_sdk::v1::command_info::Uri;
 
 use crate::error::{Result, require};
+use crate::foreign_files::describe_directives;
 use crate::requester::{Notices, Requester};
 
 /// Files of at least this total size take long enough to be announced.
 const ANNOUNCE_BYTES: u64 = 32 << 20;
-/// The kernel reads no more of a `#!` line.
-const MAX_SHEBANG_BYTES: u64 = 256;
+/// Covers a script's `#!` line and the comments below it.
+const MAX_HEAD_BYTES: u64 = 4 << 10;
 /// The length of `artifacts` in a stream file.
 const MAX_STREAM_FILES: usize = 64;
 
@@ -41,25 +42,30 @@ pub fn parse_for_stream(flags: &[String], notices: &Notices) -> Result<Vec<Local
 fn check(files: Vec<LocalFile>, notices: &Notices) -> Result<Vec<LocalFile>> {
     check_names(files.iter().map(|file| file.name.as_str()))?;
 
+    for file in &files {
+        warn_of_script(file, notices);
+    }
+    Ok(files)
+}
+
+fn warn_of_script(file: &LocalFile, notices: &Notices) {
+    // The upload reports a file that cannot be read.
+    let mut start = Vec::new();
+    if File::open(&file.path).and_then(|file| file.take(MAX_HEAD_BYTES).read_to_end(&mut start)).is_err() {
+        return;
+    }
+
     // Only a warning: the script still works if the command names its interpreter, as in `python3 job.py`.
-    for file in files.iter().filter(|file| is_crlf_script(file)) {
+    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if line.starts_with(b"#!") && line.ends_with(b"\r") {
         notices.warn(&format!(
             "the script {:?} has Windows line ends (CRLF), so it cannot start by itself; convert it with `dos2unix`",
             file.name
         ));
     }
-    Ok(files)
-}
-
-fn is_crlf_script(file: &LocalFile) -> bool {
-    // The upload reports a file that cannot be read.
-    let mut start = Vec::new();
-    if File::open(&file.path).and_then(|file| file.take(MAX_SHEBANG_BYTES).read_to_end(&mut start)).is_err() {
-        return false;
+    if let Some(warning) = describe_directives(&file.name, &String::from_utf8_lossy(&start)) {
+        notices.warn(&warning);
     }
-
-    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    line.starts_with(b"#!") && line.ends_with(b"\r")
 }
 
 /// Stores the files on a majority of the masters, and returns their URIs in order.

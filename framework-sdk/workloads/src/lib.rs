@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! text, error, requester      what every operation shares
+//! foreign_files               the files of Slurm and Compose
 //! api, sandbox, files, fit    reads of the masters and of tasks' output; uploads; whether work fits an agent
 //! workload_file, document     the validation of files, from this host and from another
 //! drivers/                    supervised drivers
@@ -24,6 +25,7 @@ pub mod drivers;
 mod error;
 pub mod files;
 pub mod fit;
+mod foreign_files;
 pub mod jobs;
 mod requester;
 pub mod sandbox;
@@ -33,5 +35,6 @@ mod workload_file;
 
 pub use self::document::Document;
 pub use self::error::{Cause, ErrorKind, Mistake, Result, WorkloadError, find_call_error};
+pub use self::foreign_files::refuse_foreign_file;
 pub use self::requester::{Notices, Requester};
 pub use self::workload_file::WorkloadFile;

@@ -8,6 +8,7 @@ use tepui_streaming::Job;
 use tepui_streaming::job::read_job_text;
 
 use crate::error::{Context, Result, WorkloadError, require};
+use crate::foreign_files::refuse_foreign_file;
 use crate::requester::Notices;
 
 /// Top-level keys that only a stream file has.
@@ -37,6 +38,7 @@ impl<'a> WorkloadFile<'a> {
     pub fn read(path: &'a Path, notices: Notices) -> Result<Self> {
         let file_name = path.display();
         let text = read_job_text(path).with_context(|| format!("read {file_name}"))?;
+        refuse_foreign_file(path, &text)?;
 
         // No TOML starts like this, so its parser would only report a missing `=`.
         let start = text.trim_start();

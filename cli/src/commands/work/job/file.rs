@@ -9,8 +9,8 @@ use tepui_jobs::marathon;
 use tepui_jobs_core::schedule::Schedule;
 use tepui_jobs_core::spec::JobSpec;
 use tepui_streaming::job::read_job_text;
-use tepui_workloads::WorkloadFile;
 use tepui_workloads::jobs::{self, describe_kept, list_next_runs};
+use tepui_workloads::{WorkloadFile, refuse_foreign_file};
 
 use super::flags::{DriverArgs, UploadFlags};
 use crate::output::{self, Format, print_status};
@@ -57,6 +57,7 @@ pub(super) async fn plan(path: &Path, uploads: &UploadFlags, args: &DriverArgs) 
 
 pub(super) fn import(path: &Path, format: Format) -> anyhow::Result<()> {
     let text = read_job_text(path).with_context(|| format!("read {}", path.display()))?;
+    refuse_foreign_file(path, &text)?;
     let app = marathon::import(&text).with_context(|| format!("import {}", path.display()))?;
 
     output::print(format, &app, || app.job_file.clone())?;

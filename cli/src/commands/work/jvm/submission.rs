@@ -57,7 +57,7 @@ pub(crate) struct DriverArgs {
     /// Set an environment variable for the driver. May be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     pub(crate) env: Vec<String>,
-    /// Upload a local file into the sandboxes of the driver and its tasks. May be repeated.
+    /// Upload a local file or directory into the sandboxes of the driver and its tasks. May be repeated.
     #[arg(long, value_name = "PATH[#NAME]")]
     pub(crate) file: Vec<String>,
     /// Archive of the engine for the agents to fetch, if it is not installed on them. Must have the same version as the

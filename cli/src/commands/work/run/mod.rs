@@ -87,7 +87,7 @@ pub struct RunArgs {
     env: Vec<String>,
     #[command(flatten)]
     secrets: SecretFlags,
-    /// Upload a file into the task's working directory, under its own name or as NAME. May be repeated.
+    /// Upload a file or directory into the task's working directory, under its own name or as NAME. May be repeated.
     #[arg(long, value_name = "PATH[#NAME]")]
     file: Vec<String>,
     /// Allocate a terminal for the command and forward standard input, including Ctrl-C. The agent must be reachable
