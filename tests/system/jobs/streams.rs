@@ -131,6 +131,7 @@ async fn another_owners_stream_and_another_kind_of_driver_are_not_changed_by_acc
     };
     let ana = create_user("ana").await?;
     let bob = create_user("bob").await?;
+    let other_team = test.cluster.create_token(&["--user", "cy", "--team", "web", "--role", "web"]).await?;
     fs::write(test.cluster.dir().join("stream.toml"), STREAM)?;
     fs::write(test.cluster.dir().join("clock.toml"), STREAM.replace("numbers", "clock"))?;
 
@@ -139,6 +140,7 @@ async fn another_owners_stream_and_another_kind_of_driver_are_not_changed_by_acc
         (Some(&ana), "job run stream.toml", 0, "unchanged"),
         (Some(&ana), "job run stream.toml --wait --wait-timeout 1ms", 1, "--wait-timeout expired"),
         (Some(&ana), "job status numbers", 0, "QUEUED"),
+        (Some(&other_team), "job run stream.toml", 1, "numbers is held by another team"),
         (Some(&bob), "job status", 0, "no jobs"),
         (Some(&bob), "job stop numbers --owner ana", 1, "manage_drivers"),
         (None, "job run stream.toml", 1, "belongs to \"ana\""),

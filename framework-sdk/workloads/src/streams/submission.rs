@@ -22,7 +22,7 @@ use super::control::StreamOutcome;
 use super::savepoints::take_savepoint;
 use crate::document::Document;
 use crate::drivers::{self, DriverSettings, IfActive, Submitted};
-use crate::error::{Context, Result, WorkloadError, require};
+use crate::error::{Context, ErrorKind, Result, WorkloadError, require};
 use crate::requester::Requester;
 use crate::{api, fit};
 
@@ -84,6 +84,7 @@ pub async fn submit(
     if let Some(previous) = &previous.spec {
         ensure_replaceable(client, previous, replacement.of).await?;
     }
+    ensure_name_is_available(client, &job.name).await?;
 
     if let Some(receiver) = job.source.receiver()
         && let Some(warning) = receiver.access_warning()
@@ -129,12 +130,29 @@ async fn prepare_on_host(
     let job = job.clone().with_identity(host.user, host.secrets)?;
     let mut spec = driver_spec(&job)?;
 
+    if host.from.is_some() {
+        ensure_name_is_available(&requester.client, &job.name).await?;
+    }
     if let Some(dir) = host.from
         && let Some(warning) = Box::pin(attach_savepoint(&requester.client, &mut spec, &job, dir)).await?
     {
         requester.notices.warn(&warning);
     }
     Ok((job, spec))
+}
+
+/// Another team's driver is invisible, but the masters deny the read of a position only if its name is taken.
+async fn ensure_name_is_available(client: &Client, name: &str) -> Result<()> {
+    match Box::pin(client.state_get(name, REGISTER_KEY)).await.context("look up the job's position") {
+        Err(error) if error.kind == ErrorKind::Rejected(403) => {
+            let message = format!(
+                "the name {name} is held by another team or user, and all roles share the names of streams; choose \
+                 another `name`, or have its owner stop it and run `tepui kill-driver {name} --remove`"
+            );
+            Err(WorkloadError::new(ErrorKind::Forbidden, message).with_key("name"))
+        }
+        result => result.map(drop),
+    }
 }
 
 async fn ensure_replaceable(client: &Client, previous: &DriverSpec, allowed: Replaceable) -> Result<()> {
