@@ -144,6 +144,16 @@ impl Call {
             .map_err(|error| ApiError::invalid(&self.find_wrong_field(&fields), &error.to_string()))
     }
 
+    /// Parses the body of a route with [`BodyKind::FileSet`].
+    pub(super) async fn large_json<T: DeserializeOwned + Send + 'static>(&self) -> Result<T, ApiError> {
+        let body = self.body.clone();
+        self.compute(move || {
+            let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+            serde_json::from_slice(body).map_err(|error| ApiError::invalid("", &error.to_string()))
+        })
+        .await
+    }
+
     /// Serde names the field only in its message, so the schema is asked which one is unknown or missing.
     fn find_wrong_field(&self, fields: &Map<String, Value>) -> String {
         let BodyKind::Json(describe) = self.route.body else { return String::new() };
@@ -248,7 +258,7 @@ fn check_body(route: &Route, headers: &HeaderMap, body: &[u8]) -> Result<&'stati
             let message = format!("the body is larger than {MAX_JSON_BYTES} bytes");
             return Err(ApiError::new(ErrorCode::TooLarge, message));
         }
-        BodyKind::Json(_) => &[JSON],
+        BodyKind::Json(_) | BodyKind::FileSet(_) => &[JSON],
         BodyKind::JobFile | BodyKind::StreamFile => &[TOML, JSON],
     };
 

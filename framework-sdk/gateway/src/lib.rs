@@ -18,6 +18,7 @@ mod limits;
 mod logs;
 mod openapi;
 mod route;
+mod sets;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -26,4 +27,4 @@ pub use self::gateway::RestGateway;
 use self::route::Route;
 
 /// The routes that need credentials. Of two that match a request, the earlier one serves it.
-const RESOURCE_ROUTES: &[&[Route]] = &[jobs::ROUTES, streams::ROUTES];
+const RESOURCE_ROUTES: &[&[Route]] = &[jobs::ROUTES, streams::ROUTES, sets::ROUTES];

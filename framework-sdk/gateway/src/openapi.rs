@@ -115,7 +115,9 @@ fn describe(route: &Route, generator: &mut SchemaGenerator) -> Operation {
         BodyKind::None => None,
         BodyKind::JobFile => Some(describe_file("JobFile", JOB_EXAMPLE)),
         BodyKind::StreamFile => Some(describe_file("StreamFile", STREAM_EXAMPLE)),
-        BodyKind::Json(schema) => Some(json!({JSON: {"schema": schema(generator)}})),
+        BodyKind::Json(schema) | BodyKind::FileSet(schema) => {
+            Some(json!({JSON: {"schema": schema(generator)}}))
+        }
     };
 
     let mut responses = BTreeMap::new();
@@ -193,7 +195,7 @@ fn list_errors(route: &Route, is_open: bool) -> BTreeMap<u16, String> {
     if !matches!(route.body, BodyKind::None) {
         codes.extend([ErrorCode::RequestTimeout, ErrorCode::TooLarge, ErrorCode::UnsupportedMediaType]);
     }
-    if matches!(route.body, BodyKind::JobFile | BodyKind::StreamFile) {
+    if matches!(route.body, BodyKind::JobFile | BodyKind::StreamFile | BodyKind::FileSet(_)) {
         codes.extend([ErrorCode::InvalidJob, ErrorCode::NeedsClient]);
     }
     if route.effect == Effect::Change {

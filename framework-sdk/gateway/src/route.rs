@@ -61,6 +61,8 @@ pub(super) enum BodyKind {
     JobFile,
     StreamFile,
     Json(SchemaFn),
+    /// JSON that holds job files and stream files.
+    FileSet(SchemaFn),
 }
 
 #[derive(Clone, Copy)]

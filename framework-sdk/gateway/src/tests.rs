@@ -135,6 +135,40 @@ async fn every_mistake_has_its_key_and_only_toml_has_lines() {
     assert_eq!(locate(send(VALIDATE, &[JSON], text.as_bytes()).await.2), [json!(["retrys", null])]);
 }
 
+#[tokio::test]
+async fn a_set_is_ordered_or_refused_with_the_mistakes_of_all_its_files() {
+    let job = |name: &str, keys: &str| format!("name = '{name}'\nkind = 'batch'\ncommand = 'true'\n{keys}");
+    let validate = async |texts: &[String]| {
+        let files =
+            texts.iter().enumerate().map(|(index, text)| json!({"name": index.to_string(), "text": text}));
+        let body = json!({"files": Vec::from_iter(files)}).to_string();
+        send("POST /tepui/v1/workloads/validate", &[JSON], body.as_bytes()).await.2
+    };
+    let list = |items: &Value, field: &str| {
+        Vec::from_iter(items.as_array().unwrap().iter().map(|item| item[field].clone()))
+    };
+
+    let stream =
+        json!({"name": "a", "source": {"kind": "generator"}, "sink": {"kind": "stdout"}}).to_string();
+    let windows = format!("\u{feff}{}", job("b", "").replace('\n', "\r\n"));
+    let valid = validate(&[stream, job("a", "after = ['b']"), windows, "[project]".to_owned()]).await;
+    assert_eq!(list(&valid["items"], "file"), ["2", "1", "0"]);
+    assert!(valid["warnings"].to_string().contains("3: skipped"), "{valid}");
+
+    let invalid = validate(&[
+        job("a", "after = ['b']"),
+        job("b", "after = ['a']"),
+        job("c", "retrys = 1"),
+        job("d", "expire_after = '1h'"),
+        job("d", ""),
+    ])
+    .await;
+    assert_eq!(
+        list(&invalid["error"]["problems"], "key"),
+        ["2:retrys", "3:expire_after", "4:name", "0:after"]
+    );
+}
+
 fn collect_references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
     found.extend(value["$ref"].as_str());
     let fields = value.as_object().into_iter().flat_map(|object| object.values());
@@ -177,7 +211,7 @@ async fn the_examples_of_the_description_are_valid() {
 #[test]
 fn the_manual_lists_every_job_route_and_parameter() {
     let manual = include_str!("../../../docs/reference/rest-api.md");
-    for route in super::jobs::ROUTES {
+    for route in super::jobs::ROUTES.iter().chain(super::sets::ROUTES) {
         assert!(manual.contains(&format!("`{} {}`", route.method, route.path)), "{}", route.id);
         for parameter in route.parameters {
             assert!(manual.contains(&format!("`{}", parameter.name)), "{}", parameter.name);

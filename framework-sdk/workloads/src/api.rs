@@ -10,7 +10,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::transport::Request;
 use tepui_views::cluster::{Cluster, Problem};
 
-use crate::error::{Context, ErrorKind, Result};
+use crate::error::{Context, ErrorKind, Result, require};
 
 pub const CLUSTER_PATH: &str = "/tepui/v1/view/cluster";
 
@@ -50,6 +50,23 @@ pub(crate) async fn may_list_secrets(client: &Client, role: &str) -> bool {
     let question = json!({"action": "list_secrets", "object": role});
     let request = Request::post(CAN_I_PATH, MediaType::Json, question.to_string().into());
     send::<Permission>(client, &request).await.is_ok_and(|permission| permission.allowed)
+}
+
+/// Fails if the masters would deny work in this role, or as this Unix user.
+pub(crate) async fn ensure_may_submit(client: &Client, role: &str, user: Option<&str>) -> Result<()> {
+    for (action, object) in [("submit_drivers", Some(role)), ("run_tasks", user)] {
+        let Some(object) = object else { continue };
+        let question = json!({"action": action, "object": object, "role": role});
+        let request = Request::post(CAN_I_PATH, MediaType::Json, question.to_string().into());
+
+        let is_allowed = match send::<Permission>(client, &request).await {
+            // The submission decides.
+            Err(error) if error.is_withheld() => true,
+            permission => permission?.allowed,
+        };
+        require!(is_allowed, Forbidden, "you lack `{action}` for {object:?}; see `tepui auth whoami`");
+    }
+    Ok(())
 }
 
 pub(crate) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {

@@ -14,6 +14,7 @@
 //! drivers/                    supervised drivers
 //! streams/, applications/     the workloads that are a driver
 //! jobs/                       the workloads that a job driver runs
+//! sets/                       the jobs and streams of a directory, checked and run together
 //! ```
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -29,6 +30,7 @@ mod foreign_files;
 pub mod jobs;
 mod requester;
 pub mod sandbox;
+pub mod sets;
 pub mod streams;
 pub mod text;
 mod workload_file;

@@ -22,6 +22,13 @@ pub struct Requester {
 pub struct Notices {
     listener: Option<fn(&str)>,
     kept: Arc<Mutex<Vec<String>>>,
+    subject: Option<Arc<NoticeSubject>>,
+}
+
+/// One of several files of an operation, and what has been reported about it.
+struct NoticeSubject {
+    file: String,
+    reported: Mutex<Vec<String>>,
 }
 
 impl Notices {
@@ -30,24 +37,45 @@ impl Notices {
         Self { listener: Some(listener), ..Self::default() }
     }
 
-    /// Returns the messages that were kept since the previous call.
+    /// Returns the messages that were kept since the previous call. Those about one file stay for the whole operation.
     pub fn take(&self) -> Vec<String> {
+        if self.subject.is_some() {
+            return Vec::new();
+        }
         std::mem::take(&mut *lock(&self.kept))
     }
 
+    /// Returns notices that name a file, and report each message once although the file is checked twice.
+    pub(crate) fn about(&self, file: &str) -> Self {
+        let subject = NoticeSubject { file: file.to_owned(), reported: Mutex::default() };
+        Self { subject: Some(Arc::new(subject)), ..self.clone() }
+    }
+
     pub(crate) fn warn(&self, text: &str) {
-        match self.listener {
-            Some(listener) => listener(&format!("warning: {text}")),
-            None => self.inform(text),
-        }
+        self.report("warning: ", text);
     }
 
     pub(crate) fn inform(&self, text: &str) {
-        if let Some(listener) = self.listener {
-            return listener(text);
+        self.report("", text);
+    }
+
+    fn report(&self, label: &str, text: &str) {
+        let mut text = text.to_owned();
+        if let Some(subject) = &self.subject {
+            let mut reported = lock(&subject.reported);
+            if reported.len() == MAX_MESSAGES || reported.contains(&text) {
+                return;
+            }
+            reported.push(text.clone());
+            let prefix = format!("{}: ", subject.file);
+            text = format!("{prefix}{}", text.trim_start_matches(&prefix));
         }
 
-        let text = escape_lines(&redact_urls(text));
+        if let Some(listener) = self.listener {
+            return listener(&format!("{label}{text}"));
+        }
+
+        let text = escape_lines(&redact_urls(&text));
         let mut kept = lock(&self.kept);
         if kept.len() < MAX_MESSAGES && !kept.contains(&text) {
             kept.push(text);

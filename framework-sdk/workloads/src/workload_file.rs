@@ -124,6 +124,25 @@ impl<'a> WorkloadFile<'a> {
     }
 }
 
+/// Returns the top-level keys of a file, unless it is malformed.
+fn list_keys(text: &str) -> Option<Vec<String>> {
+    match serde_json::from_str::<serde_json::Value>(text) {
+        Ok(value) => Some(value.as_object().into_iter().flat_map(|object| object.keys()).cloned().collect()),
+        Err(_) => Some(text.parse::<toml::Table>().ok()?.keys().cloned().collect()),
+    }
+}
+
+pub(crate) fn has_stream_key(text: &str) -> bool {
+    list_keys(text).unwrap_or_default().iter().any(|key| STREAM_KEYS.contains(&key.as_str()))
+}
+
+/// Returns whether a file is another program's, such as `pyproject.toml`. A job and a stream each need two of the keys
+/// that decide this, so one misspelled key hides neither.
+pub(crate) fn is_unrelated(text: &str) -> bool {
+    let decides = |key: &str| key == "kind" || JOB_KEYS.contains(&key) || STREAM_KEYS.contains(&key);
+    list_keys(text).is_some_and(|keys| !keys.iter().any(|key| decides(key)))
+}
+
 fn is_marathon_app(text: &str) -> bool {
     let app: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
     app.get("id").is_some() && ["kind", "source"].iter().all(|key| app.get(key).is_none())

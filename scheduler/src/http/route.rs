@@ -309,6 +309,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/view", Tail::Any, Route::View),
     ("tepui/v1/wal-directory", Tail::None, Route::WalDirectory),
     ("tepui/v1/webhooks", Tail::None, Route::Webhooks),
+    ("tepui/v1/workloads", Tail::Any, Route::Gateway),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
     ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),

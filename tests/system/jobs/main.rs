@@ -2,6 +2,7 @@
 
 mod batch;
 mod cluster;
+mod directories;
 mod driver;
 mod limits;
 mod names;

@@ -45,6 +45,12 @@ async fn a_teams_service_outlives_its_author_and_is_private_to_the_role() -> Res
     assert_contains(&run_as(&test, None, "token revoke --user ann", 0).await?, "team web keep running");
 
     assert_contains(&run_as(&test, Some(&bob), "job run shop.toml -o json", 0).await?, "\"changed\": false");
+
+    let reader = create_token(&test, "--user rea --preset reader").await?;
+    assert_contains(&run_as(&test, Some(&reader), "job status --owner web", 0).await?, "shop");
+    assert_contains(&run_as(&test, Some(&reader), "job status shop --owner web", 0).await?, "shop (service");
+    assert_contains(&run_as(&test, Some(&reader), "job stop shop --owner web", 1).await?, "manage_drivers");
+
     let [sandbox, pid, user] = describe_task(&test, &bob).await?;
     if require(Prerequisite::Root) {
         assert_eq!(user, tepui_proto::role_user::derive_name(&["web".to_owned()]));

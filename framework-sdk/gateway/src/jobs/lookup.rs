@@ -64,7 +64,7 @@ fn to_key(call: &Call) -> CacheKey {
 }
 
 /// Returns the scope that the request stands for.
-pub(super) fn select_drivers(call: &Call) -> Result<JobScope, ApiError> {
+pub(crate) fn select_drivers(call: &Call) -> Result<JobScope, ApiError> {
     let role = call.text(ROLE.name);
     if let Some(Err(error)) = role.map(tepui_proto::role::validate) {
         return Err(ApiError::invalid(ROLE.name, &error.to_string()));
@@ -80,7 +80,7 @@ pub(super) fn select_drivers(call: &Call) -> Result<JobScope, ApiError> {
 }
 
 /// Makes the caller's next lookup a new one.
-pub(super) fn forget(call: &Call) {
+pub(crate) fn forget(call: &Call) {
     call.state.directories.0.borrow_mut().remove(&to_key(call));
 }
 

@@ -2,7 +2,7 @@
 
 mod changes;
 mod logs;
-mod lookup;
+pub(super) mod lookup;
 mod reads;
 mod views;
 
@@ -14,13 +14,13 @@ use super::error::ErrorCode;
 use super::logs::{ENCODING, FILE, LIMIT, Logs, OFFSET, TAIL, TASK};
 use super::route::{BodyKind, Effect, MAX_INTEGER, Parameter, Route, TIMEOUT, ValueKind, schema_of};
 
-const ROLE: Parameter = Parameter {
+pub(super) const ROLE: Parameter = Parameter {
     name: "role",
     description: "The role of the job. The default is the file's `role` or the caller's first one, and for an \
                   existing job the role that has it.",
     kind: ValueKind::Text,
 };
-const OWNER: Parameter = Parameter {
+pub(super) const OWNER: Parameter = Parameter {
     name: "owner",
     description: "The principal that owns the job, for administrators. The default is the caller.",
     kind: ValueKind::Text,

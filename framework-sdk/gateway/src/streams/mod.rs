@@ -10,7 +10,7 @@
 mod change;
 mod inspect;
 mod rows;
-mod worker;
+pub(super) mod worker;
 
 use self::change::{ScaleStreamRequest, StreamChangeResult, StreamValidation};
 use self::inspect::{Stream, StreamList, StreamTaskList, StreamWaitResult};

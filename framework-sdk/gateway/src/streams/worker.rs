@@ -21,7 +21,7 @@ const STACK_BYTES: usize = 16 << 20;
 static PERMITS: Semaphore = Semaphore::const_new(MAX_THREADS);
 
 /// Runs a handler on a thread of its own. If the returned future is dropped, so is the handler's.
-pub(super) async fn run(
+pub(crate) async fn run(
     call: &Call,
     work: impl AsyncFnOnce(Requester) -> Result<Reply, ApiError> + Send + 'static,
 ) -> Result<Reply, ApiError> {

@@ -2,6 +2,7 @@
 
 mod ended;
 mod offline;
+mod rehearsal;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,6 +60,14 @@ pub enum JobClientError {
         "job driver {driver} has ended, and its jobs cannot be read: {reason}; `tepui job run FILE` starts it"
     )]
     Unreadable {
+        /// Name of the driver.
+        driver: String,
+        /// Why its records cannot be read.
+        reason: String,
+    },
+    /// A plan needs the driver's records, and they cannot be read.
+    #[error("failed to read the jobs of driver {driver}: {reason}; try again, or run the files one by one")]
+    NotCopied {
         /// Name of the driver.
         driver: String,
         /// Why its records cannot be read.

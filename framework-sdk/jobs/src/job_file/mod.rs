@@ -126,6 +126,10 @@ impl JobFile {
         }
     }
 
+    pub fn has_generated_name(&self) -> bool {
+        self.name_prefix.is_some()
+    }
+
     /// Returns what the job sets to no effect, or probably in the wrong place.
     pub fn find_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = self.spec.find_warnings().iter().map(ToString::to_string).collect();

@@ -5,6 +5,7 @@ print(job.wait().exit_code, job.logs())
 """
 
 from .client import Client
+from .directories import Directory, DirectoryStep
 from .driver import Driver
 from .errors import (
     ApiError,
@@ -35,6 +36,8 @@ __all__ = [
     "Client",
     "ConfigError",
     "Conflict",
+    "Directory",
+    "DirectoryStep",
     "Disconnected",
     "Driver",
     "DriverStatus",

@@ -49,12 +49,25 @@ class JobFile:
         is_json = self._decode("replace").lstrip().startswith("{")
         self.media_type = "application/json" if is_json or path.suffix == ".json" else "application/toml"
 
-    def upload_for_job(self, transport: Transport, files: Iterable[StrPath]) -> None:
+    def has_key(self, key: str) -> bool:
+        """Returns whether the file is well-formed, and has this top-level key."""
+        return key in self._parse(is_required=False)
+
+    def to_text(self) -> str:
+        """Returns the decoded content."""
+        try:
+            return self._decode("strict")
+        except UnicodeError:
+            raise _invalid("it is not UTF-8; save it as UTF-8") from None
+
+    def upload_for_job(self, transport: Transport, files: Iterable[StrPath], names_sources: bool = False) -> None:
         """Uploads `files` and the local files that the job names, and refers to them by their URIs."""
         extra = parse_files(files)
         table = self._parse(is_required=bool(extra))
         is_changed = bool(extra)
 
+        if isinstance(table.get("fetch"), str):
+            table["fetch"] = [table["fetch"]]
         for index, entry in _items(table.get("fetch")):
             entry = {"uri": entry} if isinstance(entry, str) else entry
             match entry:
@@ -66,7 +79,8 @@ class JobFile:
             match entry:
                 case {"source": str(source)} if not source.startswith("tepui://"):
                     path = self._directory / source
-                    entry["source"] = upload_file(transport, path, "source", f"files[{index}].source").uri
+                    name = path.name if names_sources else "source"
+                    entry["source"] = upload_file(transport, path, name, f"files[{index}].source").uri
                     is_changed = True
 
         for path, name in extra:

@@ -15,6 +15,7 @@ from ._config import StrPath
 from ._job_file import JobFile, Spec
 from ._resource import Json
 from ._transport import Effect, Request, Transport
+from .directories import Directory
 from .errors import Conflict, Invalid
 from .jobs import JOBS, Job, JobStatus
 from .registers import call_operator
@@ -138,6 +139,10 @@ class Client:
         listed = _resource.list_all(self._transport, STREAMS, {"prefix": prefix or None})
         return [streams.status_of(stream) for stream in listed]
 
+    def directory(self, path: StrPath, *, role: str | None = None) -> Directory:
+        """Returns the handle of a directory of job files and stream files, without a request."""
+        return Directory(self._transport, path, role, self._read_stream)
+
     def scheduler(
         self,
         name: str,
@@ -259,6 +264,17 @@ class Client:
             if error.code != "needs_client" or not file.resolve_paths(problem["key"] for problem in error.problems):
                 raise
         return send(file)
+
+    def _read_stream(self, path: Path) -> JobFile:
+        """Returns a stream file with its uploads and with absolute paths."""
+        sent = []
+
+        def validate(file: JobFile) -> Json:
+            sent.append(file)
+            return self._validate(STREAMS, file, {})
+
+        self._send_stream(path, (), validate)
+        return sent[-1]
 
     def _submitter_defaults(self) -> dict[str, str]:
         """Returns the first role and Unix user of a user with the preset `submitter`."""

@@ -18,8 +18,10 @@ pub use self::goal::{WaitGoal, choose_goal, explain_if_blocked, is_failure, is_s
 pub use self::names::{ensure_not_stream, list_streams, means_stream};
 pub use self::scope::{JobHandle, JobScope, UNEXPECTED_RESPONSE, describe_missing, list_page};
 pub use self::status::{fetch_waiting_reasons, list_endpoints, report_ended_driver};
+pub(crate) use self::submission::plan_after;
 pub use self::submission::{IfExists, JobOutcome, SparkInstaller, list_next_runs, plan, submit};
 pub use self::tasks::{
     FoundTask, TaskKey, TaskQuery, TaskSelector, describe_missing_task, find_task, has_ended,
 };
+pub(crate) use self::uploads::store as store_uploads;
 pub use self::uploads::{add_uploads, describe_kept, download_source, format_uploads};

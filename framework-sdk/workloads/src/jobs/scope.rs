@@ -103,7 +103,7 @@ impl JobScope {
     }
 
     /// Selects the driver for a job file.
-    pub(super) async fn select_for_file(&self, file: &JobFile) -> Result<JobHandle> {
+    pub(crate) async fn select_for_file(&self, file: &JobFile) -> Result<JobHandle> {
         let role = self.role.as_deref().or(file.role.as_deref());
         let own =
             self.directory().find_own_driver(self.client().clone(), role, self.owner.as_deref()).await?;

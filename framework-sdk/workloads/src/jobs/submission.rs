@@ -50,9 +50,27 @@ pub trait SparkInstaller {
 /// Returns what [`submit`] would change.
 pub async fn plan(scope: &JobScope, file: &mut JobFile, spark: Option<&dyn SparkInstaller>) -> Result<Plan> {
     let job = scope.select_for_file(file).await?;
-    Box::pin(check(scope, &job, file, spark)).await?;
+    plan_after(scope, &job, file, spark, &[]).await
+}
 
-    let response = job.send(&Command::Plan { spec: Box::new(file.spec.clone()) }).await;
+/// Returns what [`submit`] would change after the `earlier` jobs of the same driver have been submitted.
+pub(crate) async fn plan_after(
+    scope: &JobScope,
+    job: &JobHandle,
+    file: &mut JobFile,
+    spark: Option<&dyn SparkInstaller>,
+    earlier: &[&JobSpec],
+) -> Result<Plan> {
+    Box::pin(check(scope, job, file, spark)).await?;
+
+    // The masters authorize the job's tasks on the way to the driver, so that is always asked.
+    let mut response = job.send(&Command::Plan { spec: Box::new(file.spec.clone()) }).await;
+    let has_responded = response.as_ref().err().is_none_or(|error| error.rejection().is_some());
+    if has_responded && !earlier.is_empty() && !file.spec.after.is_empty() {
+        let rehearsed = Box::pin(job.driver.plan_after(earlier, &file.spec)).await;
+        response = rehearsed.map(Some).map_err(WorkloadError::from);
+    }
+
     match response.map_err(|error| locate_rejection(file, error))? {
         Some(Response::Plan(plan)) => Ok(plan),
         _ => Err(WorkloadError::new(ErrorKind::Other, UNEXPECTED_RESPONSE)),

@@ -59,7 +59,7 @@ pub fn format_uploads<'a>(files: impl Iterator<Item = &'a UploadedFile>) -> Opti
 }
 
 /// Stores a job's files, and confirms that the masters have every uploaded file that it names.
-pub(super) async fn store(requester: &Requester, job: &JobFile) -> Result<()> {
+pub(crate) async fn store(requester: &Requester, job: &JobFile) -> Result<()> {
     // One at a time, because two sources may have the same name.
     for upload in &job.uploads {
         let uris = files::upload(requester, std::slice::from_ref(&upload.file)).await?;

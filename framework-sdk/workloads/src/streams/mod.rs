@@ -1,5 +1,6 @@
 //! Streams: their submission, their state, and the changes to them.
 
+mod comparison;
 mod control;
 mod goal;
 mod planning;
@@ -12,6 +13,7 @@ mod submission;
 mod summary;
 mod tasks;
 
+pub use self::comparison::{StreamComparison, compare};
 pub use self::control::{StreamOutcome, find_driver, find_job, list, scale};
 pub use self::goal::Goal;
 pub use self::planning::{StreamCheck, StreamPlan, check, plan};

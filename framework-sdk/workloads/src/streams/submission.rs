@@ -58,12 +58,31 @@ pub struct Replacement {
     pub clears_files: bool,
 }
 
+impl Replacement {
+    /// What `tepui job run` does without flags.
+    pub const UPDATE_OWN: Self = Self {
+        of: Replaceable::OwnStream,
+        if_active: IfActive::Update,
+        resets_settings: false,
+        clears_files: false,
+    };
+}
+
 /// Driver names are cluster-wide, so a name may be taken by a driver that the user does not mean to replace.
 #[derive(Clone, Copy)]
 pub enum Replaceable {
     OwnStream,
     AnyStream,
     AnyDriver,
+}
+
+/// A stream that has passed its checks.
+pub(super) struct PreparedStream<'a> {
+    pub(super) job: Job,
+    pub(super) spec: DriverSpec,
+    /// Has no specification if the stream is new.
+    pub(super) previous: Driver,
+    host: Option<&'a HostOptions<'a>>,
 }
 
 /// Checks a stream against its stored state, uploads its files and submits its driver. If a check fails, a running
@@ -73,14 +92,41 @@ pub async fn submit(
     source: StreamSource<'_>,
     replacement: Replacement,
 ) -> Result<(StreamOutcome, Option<SubmitDriver>)> {
+    let client = &requester.client;
+    let PreparedStream { job, spec, previous, host } =
+        Box::pin(prepare(requester, source, replacement)).await?;
+
+    if let Some(dir) = host.and_then(|host| host.savepoint) {
+        Box::pin(take_savepoint(requester, &job.name, dir)).await?;
+    }
+    let Submitted { change, receipt, mut warnings } =
+        drivers::submit(requester, &spec, replacement.if_active).await?;
+
+    // The first attempt of this request may have taken effect since the lookup.
+    let look_up = async || drivers::fetch_driver(client, &job.name).await.context("look up the driver");
+    let driver = if change.has_effect() { previous } else { look_up().await?.unwrap_or(previous) };
+
+    let executor = format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib);
+    if let Ok(executor) = Resources::parse(&executor) {
+        warnings.extend(fit::check(client, "an executor", &executor, spec.role()).await);
+    }
+    Ok((StreamOutcome::new(&Driver { spec: Some(spec), ..driver }, change, warnings), receipt))
+}
+
+/// Makes the checks and the uploads of a submission. Changes no stream.
+pub(super) async fn prepare<'a>(
+    requester: &Requester,
+    source: StreamSource<'a>,
+    replacement: Replacement,
+) -> Result<PreparedStream<'a>> {
     let Requester { client, notices } = requester;
     let ((job, mut spec), host) = match source {
         StreamSource::Host(job, host) => (Box::pin(prepare_on_host(requester, job, host)).await?, Some(host)),
         StreamSource::Remote(document) => (document.parse_stream(notices)?, None),
     };
 
-    let look_up = async || drivers::fetch_driver(client, &job.name).await.context("look up the driver");
-    let previous = look_up().await?.unwrap_or_default();
+    let previous =
+        drivers::fetch_driver(client, &job.name).await.context("look up the driver")?.unwrap_or_default();
     if let Some(previous) = &previous.spec {
         ensure_replaceable(client, previous, replacement.of).await?;
     }
@@ -95,20 +141,7 @@ pub async fn submit(
     Box::pin(complete(requester, &mut spec, replacement, host)).await?;
     ensure_within_budget()?;
 
-    if let Some(dir) = host.and_then(|host| host.savepoint) {
-        Box::pin(take_savepoint(requester, &job.name, dir)).await?;
-    }
-    let Submitted { change, receipt, mut warnings } =
-        drivers::submit(requester, &spec, replacement.if_active).await?;
-
-    // The first attempt of this request may have taken effect since the lookup.
-    let driver = if change.has_effect() { previous } else { look_up().await?.unwrap_or(previous) };
-
-    let executor = format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib);
-    if let Ok(executor) = Resources::parse(&executor) {
-        warnings.extend(fit::check(client, "an executor", &executor, spec.role()).await);
-    }
-    Ok((StreamOutcome::new(&Driver { spec: Some(spec), ..driver }, change, warnings), receipt))
+    Ok(PreparedStream { job, spec, previous, host })
 }
 
 /// Fails if this thread's budget has refused a pattern. Some steps take a stored job that they cannot parse for none.

@@ -88,6 +88,7 @@ const PAGES: &[Page] = &[
     ("tepui", "v1/agent-check", "tests an agent's link, and takes its report of waits"),
     ("tepui", "v1/wal-directory", "tells an agent whether a WAL directory is obsolete"),
     ("tepui", "v1/webhooks", "GET or POST: lists, sets, tests and deletes the webhooks for problems"),
+    ("tepui", "v1/workloads", "POST: validates, plans and runs several jobs and streams together"),
     ("version", "", "returns version information"),
 ];
 

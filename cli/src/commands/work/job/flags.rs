@@ -42,6 +42,10 @@ pub(crate) struct UploadFlags {
 }
 
 impl UploadFlags {
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.archives.is_empty() && !self.clear_files
+    }
+
     /// Adds the files to a job, without contacting a master.
     pub(super) fn add_to_job(&self, job: &mut JobFile) -> anyhow::Result<()> {
         let all = [self.files.as_slice(), self.archives.as_slice()].concat();

@@ -2,6 +2,7 @@
 //! handle streams, in `stream/`.
 
 mod change;
+mod directory;
 mod file;
 pub(super) mod flags;
 mod log_merger;
@@ -23,6 +24,7 @@ use crate::output::Format;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui job run web.toml --wait       create or update a job or a stream, and wait for the result
+  tepui job run deploy/               check all files of a directory, and apply those that have changed
   tepui job status web                show its tasks, and why any of them wait
   tepui job endpoints web -o json     list its healthy instances
   tepui job logs web -f")]
@@ -35,7 +37,7 @@ pub struct JobArgs {
 enum JobCommand {
     /// Create or update a job or a stream. A finished batch job runs again, and a stopped stream resumes.
     Run {
-        /// Job file or stream file (TOML or JSON).
+        /// Job file or stream file (TOML or JSON), or a directory of them, of which only the changed ones run.
         file: PathBuf,
         /// What to do if a job has this name. With `attach`, a script that is repeated submits its job once.
         #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
@@ -47,7 +49,7 @@ enum JobCommand {
     },
     /// Show what `run` would change.
     Plan {
-        /// Job file (TOML or JSON).
+        /// Job file or stream file (TOML or JSON), or a directory of them.
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -56,7 +58,7 @@ enum JobCommand {
     },
     /// Check a job file, and list the next times of its schedule. Contacts no cluster.
     Validate {
-        /// Job file (TOML or JSON).
+        /// Job file or stream file (TOML or JSON), or a directory of them.
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -156,10 +158,23 @@ enum JobCommand {
 /// Returns the subcommand's error, which with `--wait` includes the failure of the job.
 pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
     match args.command {
+        JobCommand::Run { file, if_exists, uploads, args } if file.is_dir() => {
+            anyhow::ensure!(
+                if_exists == IfExistsFlag::Update,
+                "--if-exists attach does not apply to a directory"
+            );
+            Box::pin(directory::run(&file, &uploads, &args)).await
+        }
+        JobCommand::Plan { file, uploads, args } if file.is_dir() => {
+            Box::pin(directory::plan(&file, &uploads, &args)).await
+        }
+        JobCommand::Validate { file, uploads, output } if file.is_dir() => {
+            directory::validate(&file, &uploads, output)
+        }
         JobCommand::Run { file, if_exists, uploads, args } => {
             Box::pin(args.run_file(&file, if_exists, &uploads)).await
         }
-        JobCommand::Plan { file, uploads, args } => file::plan(&file, &uploads, &args).await,
+        JobCommand::Plan { file, uploads, args } => Box::pin(file::plan(&file, &uploads, &args)).await,
         JobCommand::Validate { file, uploads, output } => file::validate(&file, &uploads, output),
         JobCommand::Schema => crate::output::print_text(tepui_jobs::job_file::SCHEMA),
         JobCommand::Import { file, output } => file::import(&file, output),

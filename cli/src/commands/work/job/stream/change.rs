@@ -8,13 +8,13 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverState;
 use tepui_streaming::Job;
 use tepui_streaming::infer::escape_controls;
-use tepui_workloads::drivers::{DriverChange, IfActive};
+use tepui_workloads::drivers::DriverChange;
 use tepui_workloads::streams::{
-    self, Goal, HostOptions, Replaceable, Replacement, StreamOutcome, StreamSource, fetch_stream, find_driver,
+    self, Goal, HostOptions, Replacement, StreamOutcome, StreamSource, fetch_stream, find_driver,
 };
 
 use crate::commands::work::job::change::ChangeArgs;
-use crate::commands::work::job::flags::UploadFlags;
+use crate::commands::work::job::flags::{DriverArgs, UploadFlags};
 use crate::output::{self, print_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,20 +31,11 @@ struct ChangeReport<'a> {
 
 /// Creates, updates or resumes a stream.
 pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> anyhow::Result<()> {
-    ensure!(args.driver.role.is_none(), "--role does not apply to a stream file; set `role` in the file");
-    ensure!(
-        args.driver.owner.is_none(),
-        "--owner does not apply to a stream file; use `tepui stream submit`"
-    );
+    refuse_job_flags(&args.driver)?;
 
     let files = uploads.parse_for_stream()?;
     let host = HostOptions { files: &files, ..HostOptions::default() };
-    let replacement = Replacement {
-        of: Replaceable::OwnStream,
-        if_active: IfActive::Update,
-        resets_settings: false,
-        clears_files: uploads.clear_files,
-    };
+    let replacement = Replacement { clears_files: uploads.clear_files, ..Replacement::UPDATE_OWN };
 
     let requester = args.driver.client.requester()?;
     let (outcome, _) =
@@ -55,6 +46,12 @@ pub(crate) async fn run(job: &Job, uploads: &UploadFlags, args: &ChangeArgs) -> 
     let first_generation = if outcome.change.has_effect() { outcome.generation } else { 1 };
     let result = Box::pin(wait_for_result(&requester.client, job, first_generation));
     report(&job.name, outcome.change, args, result).await
+}
+
+pub(super) fn refuse_job_flags(args: &DriverArgs) -> anyhow::Result<()> {
+    ensure!(args.role.is_none(), "--role does not apply to a stream file; set `role` in the file");
+    ensure!(args.owner.is_none(), "--owner does not apply to a stream file; use `tepui stream submit`");
+    Ok(())
 }
 
 /// Stops a stream as `tepui stream stop` does, but waits only with `--wait`.
@@ -73,7 +70,11 @@ pub(crate) async fn stop(name: &str, args: &ChangeArgs) -> anyhow::Result<()> {
 }
 
 /// Waits for the end of a finite stream, or for any other to commit a batch from `first_generation` on.
-async fn wait_for_result(client: &Client, job: &Job, first_generation: u64) -> anyhow::Result<String> {
+pub(crate) async fn wait_for_result(
+    client: &Client,
+    job: &Job,
+    first_generation: u64,
+) -> anyhow::Result<String> {
     let name = &job.name;
     let goal = if job.source.finite { Goal::Finished } else { Goal::Committed };
     let awaited = if job.source.finite { "the end of its input" } else { "a commit, which needs input" };

@@ -1,0 +1,222 @@
+//! Compares a set with the cluster, and makes the checks of all its submissions before the first one.
+
+use std::sync::Arc;
+
+use tepui_jobs_core::spec::{JobKind, JobSpec};
+use tepui_jobs_core::{JobState, JobStatus};
+
+use super::failures::{FileFailures, concerns_all_files};
+use super::reading::{SetMember, Workload, WorkloadSet, describe_duplicate};
+use super::step::{SetAction, SetStep, StepReport, runs_once, to_source};
+use crate::api;
+use crate::error::{Context, Result, require};
+use crate::jobs::{self, JobDirectory, JobHandle, JobScope, SparkInstaller, WaitGoal};
+use crate::requester::Requester;
+use crate::streams::{self, HostOptions, Replacement};
+
+/// The steps of a run, in their order.
+pub struct SetPlan {
+    pub steps: Vec<SetStep>,
+}
+
+/// Returns what a run would change, or the errors of all files.
+pub async fn plan(scope: &JobScope, set: WorkloadSet, spark: Option<&dyn SparkInstaller>) -> Result<SetPlan> {
+    let lookups = Arc::<JobDirectory>::default();
+    let mut steps = Vec::new();
+    let mut refused = Vec::new();
+    let mut failures = FileFailures::default();
+
+    for member in set.members {
+        // It would only report that its dependency is missing.
+        if refused.iter().any(|other| member.depends_on(other)) {
+            refused.push(member);
+            continue;
+        }
+
+        let mut step = create_step(scope, &lookups, member);
+        let planned = match step.member.workload {
+            Workload::Job(_) => Box::pin(plan_job(&mut step, &steps, spark)).await,
+            Workload::Stream(..) => Box::pin(plan_stream(&mut step)).await,
+        };
+        match planned {
+            Ok(()) => steps.push(step),
+            Err(error) if concerns_all_files(&error) => return Err(error),
+            Err(error) => {
+                failures.add(&step.member.file, error);
+                refused.push(step.member);
+            }
+        }
+    }
+
+    failures.into_result()?;
+    Ok(SetPlan { steps })
+}
+
+impl SetPlan {
+    /// Uploads the files of all jobs that change, so that one which the masters refuse interrupts no run.
+    pub async fn store_files(&self) -> Result<()> {
+        for step in self.steps.iter().filter(|step| step.needs_submission) {
+            if let Some(file) = step.member.workload.as_job() {
+                let stored = Box::pin(jobs::store_uploads(&step.scope.requester, file)).await;
+                stored.with_context(|| {
+                    format!("nothing was changed: upload the files of {}", step.member.file)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the runs that must succeed before a step is submitted. A driver observes `after` only when a service
+    /// starts, so it would roll out an update while the migration for it still runs.
+    pub fn list_prerequisites(&self, index: usize) -> Vec<(&JobHandle, WaitGoal)> {
+        let step = &self.steps[index];
+        if step.report.action != SetAction::Update || step.report.kind != JobKind::Service.as_str() {
+            return Vec::new();
+        }
+
+        let dependencies = self.steps[..index].iter().filter(|other| is_dependency(step, other));
+        let once = dependencies.filter(|other| find_spec(other).is_some_and(runs_once));
+        once.filter_map(|other| Some((other.job.as_ref()?, WaitGoal::Run(other.report.run?)))).collect()
+    }
+
+    /// Submits the steps without waiting. Stops at a prerequisite that is still running, and returns it.
+    pub async fn submit_ready(&mut self) -> Result<Option<JobHandle>> {
+        for index in 0..self.steps.len() {
+            for (job, goal) in self.list_prerequisites(index) {
+                let status = job.find_status(None).await?;
+                let Some((succeeded, message)) = goal.decide(status.as_deref()) else {
+                    return Ok(Some(JobHandle { driver: job.driver.clone(), name: job.name.clone() }));
+                };
+
+                let file = &self.steps[index].member.file;
+                require!(
+                    succeeded,
+                    Conflict,
+                    "{file} and the files after it were not applied: job {}: {message}",
+                    job.name
+                );
+            }
+            self.steps[index].submit().await?;
+        }
+        Ok(None)
+    }
+}
+
+fn create_step(scope: &JobScope, lookups: &Arc<JobDirectory>, member: SetMember) -> SetStep {
+    let scope = JobScope {
+        requester: Requester { client: scope.client().clone(), notices: member.notices.clone() },
+        role: scope.role.clone(),
+        owner: scope.owner.clone(),
+        directory: Some(lookups.clone()),
+    };
+    let report = StepReport {
+        file: member.file.clone(),
+        name: member.workload.name().to_owned(),
+        kind: member.workload.kind(),
+        ..StepReport::default()
+    };
+    SetStep { member, report, job: None, scope, needs_submission: false, stays_stopped: false }
+}
+
+async fn plan_job(step: &mut SetStep, earlier: &[SetStep], spark: Option<&dyn SparkInstaller>) -> Result<()> {
+    let Workload::Job(file) = &mut step.member.workload else { return Ok(()) };
+    let job = step.scope.select_for_file(file).await?;
+    let role = job.driver.role();
+
+    let peers: Vec<_> = earlier.iter().filter(|other| other.report.role == role).collect();
+    if let Some(other) = peers.iter().find(|other| other.report.name == job.name) {
+        return Err(describe_duplicate(&other.member));
+    }
+
+    let status = job.find_status(Some(0)).await?;
+    if status.is_none() {
+        // Until a job driver exists, the masters do not authorize a plan.
+        api::ensure_may_submit(step.scope.client(), role, file.spec.task.user.as_deref()).await?;
+    }
+
+    let pending: Vec<_> =
+        peers.into_iter().filter(|other| other.needs_submission).filter_map(find_spec).collect();
+    let planned = Box::pin(jobs::plan_after(&step.scope, &job, file, spark, &pending)).await?;
+    let may_retry =
+        runs_once(&file.spec) && pending.iter().any(|other| file.spec.after.contains(&other.name));
+
+    let report = &mut step.report;
+    report.action = match &status {
+        None => SetAction::Create,
+        Some(_) if !planned.changes.is_empty() => SetAction::Update,
+        Some(status) if may_retry && has_failed_by_dependency(status) => SetAction::Retry,
+        Some(_) => SetAction::Unchanged,
+    };
+    report.role = role.to_owned();
+    report.changes = planned.changes;
+    report.note = planned.blocked.map(|reason| format!("the update waits: {reason}"));
+    step.needs_submission = report.action != SetAction::Unchanged;
+
+    if let Some(status) = status {
+        report.version = Some(status.summary.version);
+        report.run = status.runs.last().map(|run| run.run);
+        match status.summary.state {
+            _ if step.needs_submission => {}
+            JobState::Failed => report.note = Some(describe_end("failed")),
+            JobState::Stopping | JobState::Stopped => {
+                report.note = Some(describe_end("stopped"));
+                step.stays_stopped = true;
+            }
+            _ => {}
+        }
+    }
+    step.job = Some(job);
+    Ok(())
+}
+
+async fn plan_stream(step: &mut SetStep) -> Result<()> {
+    let Workload::Stream(job, document) = &step.member.workload else { return Ok(()) };
+    require!(
+        step.scope.owner.is_none(),
+        Invalid,
+        "--owner does not apply to a stream; use `tepui stream submit`"
+    );
+
+    let host = HostOptions::default();
+    let source = to_source(job, document.as_ref(), &host);
+    let compared = Box::pin(streams::compare(&step.scope.requester, source, Replacement::UPDATE_OWN)).await?;
+    require!(
+        step.scope.role.as_ref().is_none_or(|role| *role == compared.role),
+        Invalid,
+        "the stream would run in role {}, because --role does not apply to it; set `role` in the file",
+        compared.role
+    );
+
+    let report = &mut step.report;
+    if !compared.exists {
+        report.action = SetAction::Create;
+    } else if !compared.changes.is_empty() {
+        report.action = SetAction::Update;
+    } else {
+        report.note = compared.ended.as_deref().filter(|state| *state != "finished").map(describe_end);
+    }
+
+    let may_differ = compared.has_password && compared.ended.is_none();
+    step.needs_submission = report.action != SetAction::Unchanged || may_differ;
+    report.role = compared.role;
+    report.changes = compared.changes;
+    Ok(())
+}
+
+fn find_spec(step: &SetStep) -> Option<&JobSpec> {
+    step.member.workload.as_job().map(|file| &file.spec)
+}
+
+fn is_dependency(step: &SetStep, other: &SetStep) -> bool {
+    step.report.role == other.report.role
+        && find_spec(step).is_some_and(|spec| spec.after.contains(&other.report.name))
+}
+
+fn has_failed_by_dependency(status: &JobStatus) -> bool {
+    let failed = status.summary.results.as_ref().and_then(|results| results.failed.as_ref());
+    status.summary.state == JobState::Failed && failed.is_some_and(|run| run.is_due_to_dependency)
+}
+
+fn describe_end(state: &str) -> String {
+    format!("{state}; run its file alone to start it again")
+}

@@ -1,0 +1,225 @@
+//! Reads the files of a set, and makes the checks that need no cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tepui_job_file::json;
+use tepui_jobs::job_file::JobFile;
+use tepui_proto::artifact::ArtifactId;
+use tepui_streaming::Job;
+use tepui_streaming::job::{decode_job_text, read_job_text};
+use tepui_streaming::submit::driver_spec;
+
+use super::failures::{FileFailures, concerns_all_files};
+use super::order;
+use crate::document::Document;
+use crate::error::{Context, Result, WorkloadError, require};
+use crate::jobs::download_source;
+use crate::requester::{Notices, Requester};
+use crate::workload_file::{WorkloadFile, has_stream_key, is_unrelated};
+
+pub const MAX_SET_FILES: usize = 200;
+const SKIPPED: &str = "skipped, because it describes no job and no stream";
+
+/// Valid files in the order of their submission: jobs after their dependencies, then streams.
+pub struct WorkloadSet {
+    pub members: Vec<SetMember>,
+}
+
+pub struct SetMember {
+    pub file: String,
+    pub workload: Workload,
+    pub(super) notices: Notices,
+}
+
+pub enum Workload {
+    Job(Box<JobFile>),
+    /// With its file, if that came from another host.
+    Stream(Box<Job>, Option<Document>),
+}
+
+impl WorkloadSet {
+    /// Reads the TOML and JSON files directly in a directory of this host.
+    pub fn read(dir: &Path, notices: &Notices) -> Result<Self> {
+        let paths = list_files(dir).with_context(|| format!("read {}", dir.display()))?;
+        check_count(paths.len())?;
+
+        let mut members = Vec::new();
+        let mut failures = FileFailures::default();
+        for path in paths {
+            let file = path.display().to_string();
+            let about_file = notices.about(&file);
+            match read_file(&path, &about_file) {
+                Ok(Some(workload)) => members.push(SetMember { file, workload, notices: about_file }),
+                Ok(None) => about_file.inform(SKIPPED),
+                Err(error) => failures.add(&file, error),
+            }
+        }
+        Self::arrange(members, failures)
+    }
+
+    /// Reads the names and texts of another host's files. No path is opened or resolved.
+    pub async fn receive(requester: &Requester, files: Vec<(String, String)>) -> Result<Self> {
+        check_count(files.len())?;
+
+        let mut members = Vec::new();
+        let mut failures = FileFailures::default();
+        for (file, text) in files {
+            let notices = requester.notices.about(&file);
+            let requester = Requester { client: requester.client.clone(), notices: notices.clone() };
+            match Box::pin(receive_file(&requester, &text)).await {
+                Ok(Some(workload)) => members.push(SetMember { file, workload, notices }),
+                Ok(None) => notices.inform(SKIPPED),
+                Err(error) if concerns_all_files(&error) => return Err(error),
+                Err(error) => failures.add(&file, error),
+            }
+        }
+        Self::arrange(members, failures)
+    }
+
+    fn arrange(mut members: Vec<SetMember>, mut failures: FileFailures) -> Result<Self> {
+        members.sort_by_key(|member| member.workload.as_job().is_none());
+        for (index, member) in members.iter().enumerate() {
+            if let Err(error) = check_member(member, &members[..index]) {
+                failures.add(&member.file, error);
+            }
+        }
+
+        let sorted = order::sort(members.len(), |member, other| members[member].depends_on(&members[other]));
+        if let Err(cycle) = &sorted {
+            let names: Vec<_> = cycle.iter().map(|&index| members[index].workload.name()).collect();
+            let message = format!("the jobs {} wait for each other; remove one dependency", names.join(", "));
+            failures.add(&members[cycle[0]].file, WorkloadError::invalid_key("after", message));
+        }
+        failures.into_result()?;
+        require!(
+            !members.is_empty(),
+            Invalid,
+            "found no job and no stream; only *.toml and *.json are read, and no subdirectory"
+        );
+
+        let mut unsorted: Vec<_> = members.into_iter().map(Some).collect();
+        let members = sorted.unwrap_or_default().into_iter().filter_map(|index| unsorted[index].take());
+        Ok(Self { members: members.collect() })
+    }
+}
+
+impl SetMember {
+    /// Only the cluster knows the role of a file that names none, so that may be any.
+    pub(super) fn depends_on(&self, other: &Self) -> bool {
+        let Some((job, other)) = self.workload.as_job().zip(other.workload.as_job()) else { return false };
+        let may_share_role = job.role == other.role || job.role.is_none() || other.role.is_none();
+        may_share_role && job.spec.after.contains(&other.spec.name)
+    }
+}
+
+impl Workload {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Job(file) => &file.spec.name,
+            Self::Stream(job, _) => &job.name,
+        }
+    }
+
+    /// Returns `service`, `batch` or `stream`.
+    pub fn kind(&self) -> &'static str {
+        self.as_job().map_or("stream", |file| file.spec.kind.as_str())
+    }
+
+    pub fn as_job(&self) -> Option<&JobFile> {
+        match self {
+            Self::Job(file) => Some(file),
+            Self::Stream(..) => None,
+        }
+    }
+}
+
+fn list_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+        let has_extension = name.ends_with(".toml") || name.ends_with(".json");
+        if has_extension && !name.starts_with('.') && !path.is_dir() {
+            paths.push(path);
+        }
+    }
+
+    paths.sort();
+    Ok(paths)
+}
+
+fn check_count(files: usize) -> Result<()> {
+    require!(
+        files <= MAX_SET_FILES,
+        Invalid,
+        "found {files} files; split them into sets of at most {MAX_SET_FILES}"
+    );
+    Ok(())
+}
+
+fn read_file(path: &Path, notices: &Notices) -> Result<Option<Workload>> {
+    require!(path.is_file(), Invalid, "it is not a regular file");
+    let text = read_job_text(path).context("read it as a job file (data belongs in a subdirectory)")?;
+    if is_unrelated(&text) {
+        return Ok(None);
+    }
+
+    let file = WorkloadFile::read(path, notices.clone())?;
+    if !file.is_stream() {
+        return Ok(Some(Workload::Job(Box::new(file.parse_job()?))));
+    }
+
+    let job = file.parse_stream()?;
+    driver_spec(&job)?;
+    Ok(Some(Workload::Stream(Box::new(job), None)))
+}
+
+async fn receive_file(requester: &Requester, text: &str) -> Result<Option<Workload>> {
+    let text = decode_job_text(text.as_bytes()).map_err(|error| WorkloadError::invalid(error.to_string()))?;
+    if is_unrelated(&text) {
+        return Ok(None);
+    }
+
+    let document = Document { is_json: json::is_json(&text), text };
+    if has_stream_key(&document.text) {
+        let (job, _) = document.parse_stream(&requester.notices)?;
+        return Ok(Some(Workload::Stream(Box::new(job), Some(document))));
+    }
+
+    let mut file = Box::new(document.parse_job(&requester.notices)?);
+    for index in 0..file.spec.task.files.len() {
+        let key = format!("files[{index}].source");
+        if let Some(id) = file.spec.task.files[index].source.as_deref().and_then(ArtifactId::from_uri)
+            && let Some(content) = Box::pin(download_source(requester, id, &key)).await?
+        {
+            file.check_source(index, &content)
+                .map_err(|mistake| WorkloadError::invalid_key(&key, mistake))?;
+        }
+    }
+    Ok(Some(Workload::Job(file)))
+}
+
+fn check_member(member: &SetMember, earlier: &[SetMember]) -> Result<()> {
+    let job = member.workload.as_job();
+    let is_duplicate = |other: &&SetMember| {
+        other.workload.name() == member.workload.name()
+            && other.workload.as_job().map(|job| &job.role) == job.map(|job| &job.role)
+    };
+    if let Some(other) = earlier.iter().find(is_duplicate) {
+        return Err(describe_duplicate(other));
+    }
+
+    let key = match job {
+        Some(job) if job.has_generated_name() => "generate_name",
+        Some(job) if job.spec.expire_after_ms.is_some() => "expire_after",
+        _ => return Ok(()),
+    };
+    let message = "the next run of the directory would not find this job, and start it again; remove the key, or \
+                   move the file";
+    Err(WorkloadError::invalid_key(key, message.to_owned()))
+}
+
+pub(super) fn describe_duplicate(other: &SetMember) -> WorkloadError {
+    WorkloadError::invalid_key("name", format!("{} has the same one; rename one of the two", other.file))
+}

@@ -1,0 +1,161 @@
+//! One member of a set with its planned change, and the submission of that change.
+
+use serde::Serialize;
+use tepui_jobs_core::spec::{JobKind, JobSpec};
+use tepui_proto::artifact::ArtifactId;
+use tepui_streaming::Job;
+
+use super::reading::{SetMember, Workload};
+use crate::document::Document;
+use crate::error::{Context, Result};
+use crate::jobs::{self, IfExists, JobHandle, JobScope, WaitGoal};
+use crate::streams::{self, HostOptions, Replacement, StreamSource};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SetAction {
+    Create,
+    Update,
+    /// An unchanged batch job never started, because a dependency failed. That now runs again.
+    Retry,
+    #[default]
+    Unchanged,
+}
+
+/// What a run does, or did, with one file.
+#[derive(Clone, Default, Serialize)]
+pub struct StepReport {
+    pub file: String,
+    pub name: String,
+    pub kind: &'static str,
+    pub role: String,
+    pub action: SetAction,
+    /// The keys that differ from the cluster's.
+    pub changes: Vec<String>,
+    /// Such as that unchanged work has failed.
+    pub note: Option<String>,
+    /// Whether the change has been committed.
+    pub submitted: bool,
+    pub version: Option<u64>,
+    pub run: Option<u64>,
+    pub generation: Option<u64>,
+}
+
+pub struct SetStep {
+    pub member: SetMember,
+    pub report: StepReport,
+    /// `None` for a stream.
+    pub job: Option<JobHandle>,
+    pub(super) scope: JobScope,
+    /// Also true for a stream that looks unchanged, but has a password.
+    pub(super) needs_submission: bool,
+    /// Whether an unchanged job was stopped on request.
+    pub(super) stays_stopped: bool,
+}
+
+impl SetAction {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Retry => "retry",
+            Self::Unchanged => "unchanged",
+        }
+    }
+}
+
+impl SetStep {
+    /// Makes the planned change, if there is one.
+    pub async fn submit(&mut self) -> Result<()> {
+        if !self.needs_submission {
+            return Ok(());
+        }
+
+        let sent = Box::pin(self.send()).await;
+        let warnings = sent.with_context(|| {
+            format!(
+                "submit {} (the files before it are applied, and another run continues here)",
+                self.member.file
+            )
+        })?;
+        for warning in warnings {
+            self.member.notices.warn(&warning);
+        }
+
+        self.report.action = match self.report.action {
+            _ if !self.report.submitted => SetAction::Unchanged,
+            SetAction::Unchanged => SetAction::Update,
+            planned => planned,
+        };
+        Ok(())
+    }
+
+    /// Returns the job with the result to wait for. A job that runs repeatedly or stays stopped has none.
+    pub fn find_goal(&self) -> Option<(&JobHandle, WaitGoal)> {
+        let spec = &self.member.workload.as_job()?.spec;
+        let goal = match spec.kind {
+            _ if self.stays_stopped => return None,
+            JobKind::Service => WaitGoal::Version(self.report.version?),
+            JobKind::Batch if runs_once(spec) => WaitGoal::Run(self.report.run?),
+            JobKind::Batch => return None,
+        };
+        Some((self.job.as_ref()?, goal))
+    }
+
+    async fn send(&mut self) -> Result<Vec<String>> {
+        let report = &mut self.report;
+        match &mut self.member.workload {
+            Workload::Job(file) => {
+                let is_new_run = report.action == SetAction::Create && runs_once(&file.spec);
+                let if_exists = if is_new_run { IfExists::Attach } else { IfExists::Update };
+                let key = choose_key(&file.spec, report);
+
+                let mut outcome = Box::pin(jobs::submit(&self.scope, file, None, if_exists, &key)).await?;
+                if outcome.attached {
+                    outcome
+                        .warnings
+                        .push("another client has just created this job; plan it again".to_owned());
+                }
+
+                report.submitted = outcome.applied.changed;
+                report.version = Some(outcome.applied.version);
+                report.run = outcome.applied.run;
+                self.job = Some(outcome.job);
+                Ok(outcome.warnings)
+            }
+            Workload::Stream(job, document) => {
+                let host = HostOptions::default();
+                let source = to_source(job, document.as_ref(), &host);
+                let (outcome, _) =
+                    Box::pin(streams::submit(&self.scope.requester, source, Replacement::UPDATE_OWN)).await?;
+
+                report.submitted = outcome.change.has_effect();
+                report.generation = Some(outcome.generation);
+                Ok(outcome.warnings)
+            }
+        }
+    }
+}
+
+/// Returns whether a submission of the job starts its only run.
+pub(super) fn runs_once(spec: &JobSpec) -> bool {
+    spec.kind == JobKind::Batch && spec.schedule.is_none()
+}
+
+pub(super) fn to_source<'a>(
+    job: &'a Job,
+    document: Option<&'a Document>,
+    host: &'a HostOptions<'a>,
+) -> StreamSource<'a> {
+    document.map_or(StreamSource::Host(job, host), StreamSource::Remote)
+}
+
+/// Clients that have planned the same run use the same idempotency key, so that it starts once.
+fn choose_key(spec: &JobSpec, planned: &StepReport) -> String {
+    match planned.version.zip(planned.run) {
+        Some((version, run)) if runs_once(spec) => {
+            ArtifactId::from_content(format!("{version} {run} {}", spec.encode()).as_bytes()).to_string()
+        }
+        _ => uuid::Uuid::new_v4().simple().to_string(),
+    }
+}

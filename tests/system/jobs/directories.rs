@@ -1,0 +1,65 @@
+//! `tepui job run DIRECTORY`: its order, its checks, and what it leaves alone.
+
+use std::fs;
+
+use anyhow::Result;
+
+use crate::cluster::JobCluster;
+use crate::streams::assert_contains;
+
+const MIGRATION: &str =
+    "name = 'migrate'\nkind = 'batch'\nfetch = ['./sql']\ncommand = 'sh sql/up >> $DIR/runs'\n";
+const SEED: &str = "name = 'seed'\nkind = 'batch'\nafter = ['migrate']\ncommand = 'echo seed >> $DIR/runs'\n";
+const SERVICE: &str = "name = 'api'\nkind = 'service'\nafter = ['migrate']\ncommand = 'exec sleep 1000'\n\
+                       update.min_healthy_time = '100ms'\n";
+const STREAM: &str = "name = 'copy'\nsink.kind = 'stdout'\nexecutors.count = 1\n\
+                      source = { kind = 'files', path = 'in', columns = [{ name = 'n' }] }\n";
+
+async fn list_actions(cluster: &JobCluster, line: &str) -> Result<String> {
+    let report = cluster.json(line).await?;
+    let items = report["items"].as_array().into_iter().flatten();
+    let actions: Vec<_> = items.map(|item| format!("{} {}", item["action"], item["name"])).collect();
+    Ok(actions.join(", ").replace('"', ""))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_is_checked_whole_and_only_its_changes_run() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    fs::create_dir_all(cluster.path("app/sql"))?;
+    fs::create_dir_all(cluster.path("app/in"))?;
+    for (name, text) in [
+        ("api.toml", SERVICE),
+        ("copy.toml", STREAM),
+        ("migrate.toml", MIGRATION),
+        ("sql/up", "exit 1"),
+        ("in/a.csv", "n\n1\n"),
+    ] {
+        cluster.write(&format!("app/{name}"), text)?;
+    }
+
+    cluster.write("app/seed.toml", &SEED.replace("migrate", "absent"))?;
+    cluster.expect_failure("run app", "app/seed.toml: line 3: after: there is no job 'absent'").await?;
+    assert_contains(&cluster.run("status").await?, "no jobs");
+    assert_contains(&cluster.run("validate app/copy.toml").await?, "stream copy is valid");
+    assert_contains(&cluster.run("plan app/copy.toml").await?, "stream copy is new");
+
+    cluster.write("app/seed.toml", SEED)?;
+    cluster.expect_failure("run app --wait", "app/copy.toml was not applied").await?;
+    cluster.wait_for_output("status seed", "FAILED").await?;
+
+    cluster.write("app/sql/up", "echo migrated")?;
+    let actions = list_actions(&cluster, "run app --wait").await?;
+    assert_eq!(actions, "update migrate, unchanged api, retry seed, create copy");
+
+    cluster.run("stop copy --wait").await?;
+    let actions = list_actions(&cluster, "run app --wait").await?;
+    assert_eq!(actions, "unchanged migrate, unchanged api, unchanged seed, unchanged copy");
+    assert_eq!(cluster.read_sorted_lines("runs"), ["migrated", "seed"]);
+
+    // A service keeps its version if the migration for the next one fails.
+    cluster.write("app/sql/up", "exit 2")?;
+    cluster.write("app/api.toml", &SERVICE.replace("1000", "2000"))?;
+    cluster.expect_failure("run app", "app/api.toml was not applied").await?;
+    assert_contains(&cluster.run("plan app").await?, "job api: would be updated in command");
+    Ok(())
+}
