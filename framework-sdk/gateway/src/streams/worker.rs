@@ -1,7 +1,7 @@
 //! The threads on which stream files are parsed. The steps of a submission parse the file again between their calls to
 //! the leader, so a whole change runs there, and not on the threads that validate jobs.
 //!
-//! A file has at most 48 KiB, and the parsers limit its nesting. What that leaves unbounded is the sum of its regular
+//! A file has at most 512 KiB, and the parsers limit its nesting. What that leaves unbounded is the sum of its regular
 //! expressions, for which each thread has a budget.
 
 use std::thread;

@@ -16,6 +16,7 @@ use tepui_sdk::v1;
 use tokio::net::TcpListener;
 use tracing::warn;
 
+use super::compressed_job;
 use crate::language::job::{Job, Signature};
 use crate::runtime::savepoint::SavepointUpload;
 use crate::storage::backends::cluster::ClusterAccess;
@@ -29,6 +30,8 @@ pub const DEFAULT_LOG_FILTER: &str = "info,krafka::producer=warn";
 
 /// Base64 of the job's TOML.
 pub(crate) const JOB: &str = JOB_VARIABLE;
+/// Linux allows a variable 128 KiB. The rest is for the uploads that are added to a job after this is checked.
+pub(crate) const MAX_JOB_BYTES: usize = 112 * 1024;
 /// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
@@ -129,7 +132,7 @@ pub(crate) fn driver_options() -> DriverOptions {
 }
 
 pub(crate) fn encode(job: &Job) -> String {
-    STANDARD.encode(job.as_toml())
+    STANDARD.encode(compressed_job::compress(job.as_toml()).as_deref().unwrap_or(job.as_toml()))
 }
 
 /// Reads this process's job from the environment.
@@ -155,10 +158,15 @@ pub(crate) fn job() -> anyhow::Result<Job> {
 
 /// Decodes a job written by [`encode`].
 pub(crate) fn decode(text: &str) -> anyhow::Result<Job> {
+    Ok(Job::from_toml_str(&decode_text(text)?)?)
+}
+
+/// Like [`decode`], but returns the job file without validating it.
+pub(crate) fn decode_text(text: &str) -> anyhow::Result<String> {
     let bytes = STANDARD.decode(text).with_context(|| format!("environment variable {JOB} is not base64"))?;
     let toml =
         String::from_utf8(bytes).with_context(|| format!("environment variable {JOB} is not UTF-8"))?;
-    Ok(Job::from_toml_str(&toml)?)
+    compressed_job::expand(toml).with_context(|| format!("decompress the job in environment variable {JOB}"))
 }
 
 /// Returns the command that runs a hidden subcommand of the agent's own executable.

@@ -10,11 +10,13 @@
 //! program/         user-defined functions in the user's executable
 //! clock.rs         a clock that does not step
 //! environment.rs   the environment of drivers and executors
+//!   compressed_job.rs  a large job file in it
 //! fail_point.rs    injects faults at the named points of crash tests
 //! ```
 
 pub(crate) mod batch;
 mod clock;
+mod compressed_job;
 pub mod driver;
 pub(crate) mod environment;
 pub mod executor;

@@ -12,7 +12,6 @@ mod update;
 use std::path::Path;
 
 use anyhow::Context;
-use base64::prelude::{BASE64_STANDARD, Engine};
 use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
@@ -48,14 +47,25 @@ const MAX_RESTARTS: u32 = 100;
 /// idempotent.
 ///
 /// # Errors
-/// If a path is relative (see [`Job::with_base`]), or the job calls functions that this program lacks.
+/// If a path is relative (see [`Job::with_base`]), or the job is too large or calls functions that this program lacks.
 pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
     if let Some(problem) = list_relative_paths(job).into_iter().next() {
         return Err(JobError { problems: vec![problem] });
     }
     job.validate_functions()?;
 
-    let command = environment::command("stream-driver", [(environment::JOB, environment::encode(job))]);
+    let encoded = environment::encode(job);
+    if encoded.len() > environment::MAX_JOB_BYTES {
+        let message = format!(
+            "the job has {} bytes in compressed form, and a cluster takes at most {}; move long lists of values to a \
+             lookup table, or split the job",
+            encoded.len(),
+            environment::MAX_JOB_BYTES
+        );
+        return Err(JobError { problems: vec![Problem { key: String::new(), message }] });
+    }
+
+    let command = environment::command("stream-driver", [(environment::JOB, encoded)]);
     Ok(DriverSpec {
         name: Some(job.name.clone()),
         role: Some(job.role.clone()),
@@ -263,7 +273,7 @@ pub fn job_of(spec: &DriverSpec) -> anyhow::Result<Option<Job>> {
 /// Returns the job file of a streaming driver, without parsing it.
 pub fn job_text_of(spec: &DriverSpec) -> Option<String> {
     let encoded = environment::get(spec.command.as_ref()?, environment::JOB)?;
-    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
+    environment::decode_text(encoded).ok()
 }
 
 // Names from release 0.1.0.

@@ -160,7 +160,8 @@ impl Job {
 
     /// Returns an operator's expression as written in the job file.
     pub(super) fn operator_text(&self, index: usize, key: &str) -> String {
-        self.text_of(|job| job.get("operators")?.get(index)?.get(key))
+        let text = self.written_operators.as_ref().and_then(|all| all.get(index)?.get(key)?.as_str());
+        text.unwrap_or_default().to_owned()
     }
 
     /// Returns a string value as written in the job file.

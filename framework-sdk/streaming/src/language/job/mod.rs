@@ -56,12 +56,13 @@ pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 #[doc(hidden)]
 pub use parse::keys::KEYS;
-pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS, MAX_OPERATORS};
+pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS, MAX_OPERATORS, MAX_TEXT_BYTES};
 pub use pattern_budget::PatternBudget;
 pub(crate) use revisions::Revisions;
 pub(crate) use rules::{Correction, Rules};
 pub use signature::Conflict;
 pub(crate) use signature::Signature;
+pub(crate) use spec::MAX_AGGREGATES;
 pub(crate) use spec::NullKeys;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;

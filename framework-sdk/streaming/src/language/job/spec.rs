@@ -23,10 +23,12 @@ pub(super) mod split;
 pub(super) mod window;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 
+pub(crate) use self::aggregate::MAX_AGGREGATES;
 pub use self::aggregate::{Aggregate, AggregateFunction, AggregateParameters, AggregateValue};
 pub use self::deduplicate::Deduplicate;
 pub(crate) use self::deduplicate::NullKeys;
@@ -96,6 +98,8 @@ pub struct Job {
     pub(crate) revisions: Revisions,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
+    /// The key `operators` of that text.
+    pub(crate) written_operators: Option<Arc<toml::Value>>,
 }
 
 impl Job {

@@ -20,7 +20,7 @@ use super::relation::{Item, Relation, make_unique};
 use super::row_number::RowNumber;
 use super::top_records::RankedSelect;
 use super::{build_table, unsupported, window};
-use crate::language::job::JobError;
+use crate::language::job::{JobError, MAX_AGGREGATES};
 use crate::language::value::Type;
 
 /// The bound items of `GROUP BY`.
@@ -265,6 +265,14 @@ impl<'a> GroupColumns<'a> {
                 _ if value.is_literal() => return Ok(value.clone()),
                 (Some(index), _) => index,
                 (None, Node::Field(index)) => return self.rebase_name(*index, aliases),
+                (None, Node::Aggregate(function))
+                    if self.items.len() - self.first_value >= MAX_AGGREGATES =>
+                {
+                    return Err(unsupported(
+                        function,
+                        format!("a job has at most {MAX_AGGREGATES} aggregates"),
+                    ));
+                }
                 (None, Node::Aggregate(function)) => {
                     let name = make_unique(function, |name| self.items.iter().any(|item| item.name == name));
                     self.items.push(Item { name, value: value.clone() });

@@ -22,7 +22,7 @@ use super::top_records::RankedSelect;
 use super::{grouping, names, reject_clauses, unsupported, window};
 use crate::language::job::{Inputs, JobError};
 
-/// More than the source and all lookup tables can have together.
+/// Bounds the expansion of `*`.
 const MAX_SELECTED_COLUMNS: usize = 5000;
 const ENDLESS_HINT: &str = "set `source.finite = true`, or keep the top rows of each key with \
                             QUALIFY row_number() OVER (…) <= n";

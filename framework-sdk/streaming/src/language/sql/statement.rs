@@ -14,12 +14,17 @@ use super::{invalid, unsupported};
 use crate::language::job::{Inputs, JobError, PatternBudget};
 use crate::language::time::Zone;
 
-/// The translated job contains the statement, and cannot be larger.
-const MAX_STATEMENT_BYTES: usize = 48 * 1024;
+/// The translated job contains the statement, and an operator for each of its expressions.
+const MAX_STATEMENT_BYTES: usize = 128 * 1024;
 const MAX_NESTING: usize = 50;
 /// Bounds the height of the syntax tree. A chain such as `a + a + …` does not count as nesting, but is printed and
 /// dropped recursively.
 const MAX_OPERATOR_TOKENS: usize = 4096;
+/// A statement may have more of them in lists, if it has at most this many of `QUERY_KEYWORDS`.
+const MAX_LONG_STATEMENT_QUERIES: usize = 64;
+/// What follows these copies a relation, or continues a chain across commas.
+const QUERY_KEYWORDS: [Keyword; 6] =
+    [Keyword::SELECT, Keyword::JOIN, Keyword::UNION, Keyword::EXCEPT, Keyword::INTERSECT, Keyword::MINUS];
 /// If a call lacks the special syntax of these functions, the parser reads it again. Each level doubles the time.
 const BACKTRACKING_FUNCTIONS: [Keyword; 14] = [
     Keyword::CAST,
@@ -91,11 +96,7 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
     let mut tokens = Tokenizer::new(&dialect, sql)
         .tokenize_with_location()
         .map_err(|error| invalid(ParserError::from(error)))?;
-    if tokens.iter().filter(|token| is_operator(&token.token)).count() > MAX_OPERATOR_TOKENS {
-        return Err(invalid(format!(
-            "the statement has more than {MAX_OPERATOR_TOKENS} keywords and operators"
-        )));
-    }
+    check_operator_count(&tokens)?;
     check_backtracking_depth(&tokens)?;
     let foreign_clause = find_foreign_clause(&tokens);
     if json_cast == JsonCast::Text {
@@ -158,6 +159,52 @@ fn replace_json_casts(tokens: &mut [TokenWithSpan]) {
             matches!(token, Token::DoubleColon) || (keyword == Keyword::AS && casts.last() == Some(&true));
         previous = keyword;
     }
+}
+
+fn check_operator_count(tokens: &[TokenWithSpan]) -> Result<(), JobError> {
+    if tokens.iter().filter(|token| is_operator(&token.token)).count() <= MAX_OPERATOR_TOKENS {
+        return Ok(());
+    }
+    if measure_longest_chain(tokens) > MAX_OPERATOR_TOKENS {
+        return Err(invalid(format!(
+            "an expression has more than {MAX_OPERATOR_TOKENS} keywords and operators"
+        )));
+    }
+
+    let starts_query =
+        |token: &Token| matches!(token, Token::Word(word) if QUERY_KEYWORDS.contains(&word.keyword));
+    if tokens.iter().filter(|token| starts_query(&token.token)).count() > MAX_LONG_STATEMENT_QUERIES {
+        return Err(invalid(format!(
+            "a statement with more than {MAX_OPERATOR_TOKENS} keywords and operators can have at most \
+             {MAX_LONG_STATEMENT_QUERIES} queries and joins"
+        )));
+    }
+    Ok(())
+}
+
+/// Counts the keywords and operators, but of each list only those of its longest item.
+fn measure_longest_chain(tokens: &[TokenWithSpan]) -> usize {
+    // For each open bracket, the length before it and the greatest one in it.
+    let mut brackets: Vec<(usize, usize)> = Vec::new();
+    let mut length = 0_usize;
+    let mut longest = 0_usize;
+    for TokenWithSpan { token, .. } in tokens {
+        length += usize::from(is_operator(token));
+        longest = longest.max(length);
+        if let Some((_, inside)) = brackets.last_mut() {
+            *inside = length.max(*inside);
+        }
+
+        match token {
+            Token::LParen | Token::LBracket | Token::LBrace => brackets.push((length, length)),
+            Token::RParen | Token::RBracket | Token::RBrace => {
+                length = brackets.pop().map_or(length, |(_, inside)| inside);
+            }
+            Token::Comma => length = brackets.last().map_or(0, |(before, _)| *before),
+            _ => {}
+        }
+    }
+    longest
 }
 
 fn check_backtracking_depth(tokens: &[TokenWithSpan]) -> Result<(), JobError> {

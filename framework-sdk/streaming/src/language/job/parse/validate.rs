@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use toml::Table;
@@ -28,10 +29,16 @@ use crate::language::time::Zone;
 use crate::language::value::decimal::{MAX_PRECISION, MAX_SCALE};
 use crate::language::value::{Column, Type};
 
-const MAX_TEXT_BYTES: usize = 48 * 1024;
-pub(crate) const MAX_COLUMNS: usize = 256;
+pub(crate) const MAX_TEXT_BYTES: usize = 512 * 1024;
+pub(crate) const MAX_COLUMNS: usize = 1024;
 /// SQL needs one for each computed column.
 pub(crate) const MAX_OPERATORS: usize = MAX_COLUMNS + 32;
+/// The operators other than `map`, each of which may take a stack frame or a lookup table.
+const MAX_COSTLY_OPERATORS: usize = 288;
+/// A job with more output columns gets smaller batches by default.
+const MAX_NARROW_COLUMNS: usize = 256;
+/// The output fields of such a batch.
+const WIDE_BATCH_FIELDS: usize = 500_000;
 pub(crate) const MAX_TABLES: usize = 16;
 pub(crate) const MAX_BATCH_RECORDS: u64 = 1_000_000;
 /// A batch with fewer records is hardly faster: its fixed cost dominates.
@@ -127,12 +134,20 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         context.usage.get_mut().pattern_mistakes.extend(notation.list_pattern_mistakes());
     }
 
+    let written_operators = root.peek("operators").cloned().map(Arc::new);
     let operators = root.sections("operators", |section| {
         let operator = read_operator(section, &columns, &tables, &context)?;
         context.pass_operator(&operator, &columns);
         operator.apply_schema(&mut columns);
         Some(operator)
     });
+    let costly = operators.iter().flatten().filter(|operator| !matches!(operator, Operator::Map(..)));
+    if costly.count() > MAX_COSTLY_OPERATORS {
+        root.report(
+            "operators",
+            format!("at most {MAX_COSTLY_OPERATORS} may be other than `map`; split the job"),
+        );
+    }
 
     let deduplicate = root
         .has("deduplicate")
@@ -153,7 +168,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let output = Order::apply_schema(order.as_ref(), output);
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
 
-    let (has_batch_interval, has_max_records, batch) =
+    let (has_batch_interval, has_max_records, mut batch) =
         root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
     let executors = root.section("executors", |s| Executors {
         count: to_u32(s.integer("count")),
@@ -170,7 +185,14 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     }
 
     let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem"));
-    let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
+    let mut back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
+    // An executor holds the output of a slot in memory, and the first batch is planned before any was measured.
+    let keeps_records = aggregate.as_ref().is_none_or(|aggregate| aggregate.rows.is_some());
+    if !has_max_records && keeps_records && output.len() > MAX_NARROW_COLUMNS {
+        batch.max_records = WIDE_BATCH_FIELDS.div_ceil(output.len()) as u64;
+        back_pressure.min_records = back_pressure.min_records.min(batch.max_records.div_ceil(2));
+    }
+
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
     let artifacts = JobArtifact::read_all(&mut root);
@@ -208,6 +230,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         usage: context.usage.into_inner(),
         revisions: Revisions::default(),
         text: text.to_owned(),
+        written_operators,
     }
 }
 

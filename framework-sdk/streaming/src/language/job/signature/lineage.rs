@@ -31,6 +31,16 @@ impl Lineage {
             let computed = lineage.compute(job, index, operator);
             operator.apply_schema(&mut columns);
 
+            // A wide job has a `map` for each column, which leaves the others as they are.
+            if let (Operator::Map(output, _), [(_, fact)]) = (operator, computed.as_slice()) {
+                let traced = (output.clone(), fact.clone());
+                match lineage.columns.iter_mut().find(|(column, _)| column.name == output.name) {
+                    Some(replaced) => *replaced = traced,
+                    None => lineage.columns.push(traced),
+                }
+                continue;
+            }
+
             let trace = |column: &Column| {
                 let fact = computed.iter().find(|(name, _)| *name == column.name);
                 let fact = fact.map_or_else(|| lineage.column(&column.name), |(_, fact)| fact.clone());

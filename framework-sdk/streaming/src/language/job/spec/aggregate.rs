@@ -14,11 +14,16 @@ use crate::language::job::parse::section::Section;
 use crate::language::time::Zone;
 use crate::language::value::{Column, JSON_HAS_NO_ORDER, Type};
 
+/// A state file has a bit for each in its header.
+pub(crate) const MAX_AGGREGATES: usize = 64;
+
 pub(crate) const KEYS: KeyGroup = KeyGroup {
     reference: "aggregate",
     keys: &[
         Key::texts("keys", 16).about("Up to {max} grouping columns"),
-        Key::tables("values", 64).default_note("required without `keys`").about("1 to {max} aggregates"),
+        Key::tables("values", MAX_AGGREGATES)
+            .default_note("required without `keys`")
+            .about("1 to {max} aggregates"),
         Key::choice("values[].function", &FUNCTIONS).required().about("See below"),
         Key::text("values[].column")
             .default_note("required, except for `count`")

@@ -17,7 +17,7 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
         Key::text("call").about("Name of a user-defined function"),
         Key::table("columns")
             .default_note("required with `call`")
-            .about("1 to 256 output columns, as `{ word = \"text\" }`; output is in name order"),
+            .about("1 to 1,024 output columns, as `{ word = \"text\" }`; output is in name order"),
         Key::text("columns.*"),
     ],
     includes: &[],
@@ -112,7 +112,7 @@ mod tests {
         let columns: Vec<String> = columns.iter().map(|c| format!("{} {}", c.name, c.kind)).collect();
         assert_eq!(columns, ["at time", "word text"]);
         for (call, problem) in [
-            ("call = 'words'", "operators[0].columns: must list 1 to 256 columns"),
+            ("call = 'words'", "operators[0].columns: must list 1 to 1024 columns"),
             ("call = ''\ncolumns = { a = 'int' }", "operators[0].call: must not be empty"),
             ("call = 'words'\ncolumns = { a = 'blob' }", "operators[0].columns.a: unknown type `blob`"),
         ] {

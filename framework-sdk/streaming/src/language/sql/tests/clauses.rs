@@ -189,7 +189,9 @@ fn deep_and_long_statements_are_errors() {
         (format!("SELECT (1, 1{}) AS x FROM source", "+1".repeat(4080)), "…`: this expression is not"),
         (format!("SELECT * FROM source{}", " JOIN t".repeat(4080)), "JOIN"),
         (format!("SELECT 1{} AS x FROM source", "+1".repeat(5000)), "more than 4096 keywords and operators"),
-        (format!("SELECT '{}' AS x FROM source", "x".repeat(50_000)), "longer than 49152 bytes"),
+        (format!("SELECT 1{} AS x FROM source", "+f(1,2)".repeat(5000)), "an expression has more than 4096"),
+        (format!("SELECT 1, 2{}", " UNION SELECT 1, 2".repeat(3000)), "at most 64 queries and joins"),
+        (format!("SELECT '{}' AS x FROM source", "x".repeat(140_000)), "longer than 131072 bytes"),
     ] {
         let error = plan(&sql).unwrap_err();
         assert!(error.contains(expected), "{}: {error}", &sql[..40]);

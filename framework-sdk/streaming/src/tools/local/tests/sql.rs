@@ -4,6 +4,7 @@ mod duckdb;
 mod everyday;
 pub(super) mod final_rows;
 mod generator;
+mod wide;
 
 use std::path::{Path, PathBuf};
 

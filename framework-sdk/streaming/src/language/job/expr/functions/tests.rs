@@ -557,6 +557,6 @@ fn every_column_of_a_wide_table_can_be_computed() {
         let items: Vec<String> = (0..count).map(|index| format!("trim(s) AS c{index}")).collect();
         run(parse_sql(&format!("SELECT {} FROM source", items.join(", ")), &RECORD))
     };
-    assert_eq!(select(256), ["a_b"; 256].join(" | "));
-    assert!(select(300).contains("more than 288 computed columns"));
+    assert_eq!(select(1024), ["a_b"; 1024].join(" | "));
+    assert!(select(1100).contains("more than 1056 computed columns"));
 }

@@ -113,7 +113,8 @@ async fn everyday_queries_agree_with_duckdb() {
     let comparison = Comparison { program: &program, dir: dir.path(), job: JOB, schema: SCHEMA };
 
     let (_, statements) = include_str!("everyday.sql").split_once('\n').unwrap();
-    let queries: Vec<Query> = statements.split_terminator(";\n").map(Query::same).collect();
+    let mut queries: Vec<Query> = statements.split_terminator(";\n").map(Query::same).collect();
+    queries.push(Query::same(&super::wide::write_statement()));
     let differing = DIFFERENCES.map(|(sql, _)| Query::same(sql));
     let mut results = comparison.run(&[queries.as_slice(), &differing].concat()).await;
 
