@@ -21,6 +21,8 @@ pub(crate) use self::zone::Zone;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
 pub(crate) const DAY_US: i64 = DAY_MS * 1000;
+/// The wall-clock time at which the steps of `time_bucket` begin by default: Monday, 2000-01-03.
+pub(crate) const BUCKET_ORIGIN_MS: i64 = 10_959 * DAY_MS;
 const EPOCH: Date = Date::constant(1970, 1, 1);
 /// The years that date arithmetic accepts.
 const CALENDAR_YEARS: RangeInclusive<i64> = -262_143..=262_142;

@@ -42,6 +42,9 @@ impl<'a> Planner<'a> {
         let mut relation = self.plan_table(&table.relation)?;
         relation.has_zone = self.options.has_zone;
         relation.declared_zone = self.options.declared_zone.cloned();
+        if self.options.has_zone {
+            relation.source_zone = self.inputs.source.notation.find_common_zone();
+        }
 
         for join in &table.joins {
             self.plan_join(&mut relation, join)?;

@@ -19,7 +19,7 @@ use super::output::{Aggregation, Output, divide_sums};
 use super::relation::{Item, Relation, make_unique};
 use super::row_number::RowNumber;
 use super::top_records::RankedSelect;
-use super::{build_table, unsupported, window};
+use super::{build_table, time_bucket, unsupported, window};
 use crate::language::job::{JobError, MAX_AGGREGATES};
 use crate::language::value::Type;
 
@@ -149,6 +149,14 @@ impl Grouping {
             // A finite job needs no watermark to finish its groups.
             (Node::Window("date_bin"), _) if key.operands.get(1).is_some_and(bins_other_time) => {
                 self.keys.push(key)
+            }
+            (Node::Function(name), _) if name == time_bucket::NAME => {
+                match time_bucket::translate(&key.operands, input) {
+                    Ok(section) if self.window.is_none() => self.window = Some((key, section)),
+                    _ if is_finite => self.keys.push(key),
+                    Ok(_) => return Err(unsupported(name, "only one window is allowed")),
+                    Err(error) => return Err(error),
+                }
             }
             (Node::Window(name), _) if self.window.is_some() => {
                 return Err(unsupported(name, "only one window is allowed"));

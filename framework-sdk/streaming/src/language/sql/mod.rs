@@ -13,6 +13,7 @@
 //! window.rs      the window functions of GROUP BY
 //! row_number.rs  row_number() OVER (…), and the conditions that limit it
 //! top_records.rs the SELECT that ranks records
+//! time_bucket.rs time_bucket as a window
 //! order.rs       ORDER BY, LIMIT and OFFSET
 //! output.rs      the queries that follow an aggregation or a sort
 //! names.rs       the names of columns without AS
@@ -44,6 +45,7 @@ mod sql_type;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod time_bucket;
 mod top_records;
 mod unnest;
 mod window;

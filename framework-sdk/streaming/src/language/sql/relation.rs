@@ -33,6 +33,8 @@ pub(super) struct Relation {
     pub(super) has_zone: bool,
     /// See [`super::statement::Options::declared_zone`].
     pub(super) declared_zone: Option<Zone>,
+    /// The zone that the source is written in, if the job may take it for its own.
+    pub(super) source_zone: Option<Zone>,
     /// Set after an aggregation or a sort. It then holds the whole job, and the fields are its expressions.
     pub(super) output: Option<Box<Output>>,
 }

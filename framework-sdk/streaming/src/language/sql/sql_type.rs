@@ -39,7 +39,7 @@ impl Relation {
                 "timezone" | "make_timestamp" | "localtimestamp" => SqlType::LocalTime,
                 "string_to_array" | "regexp_split_to_array" | "regexp_match" => SqlType::Array(Type::Text),
                 "coalesce" | "nullif" | "greatest" | "least" => of_operand(0),
-                "date_trunc" if value.operands.len() == 2 => of_operand(1),
+                "date_trunc" | "time_bucket" if value.operands.len() == 2 => of_operand(1),
                 _ => SqlType::Plain,
             },
             _ => SqlType::Plain,

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::calendar::{TimeUnit, add_interval, from_local, negate_interval, to_local};
 use super::cast::build_time;
+use super::functions::follows_wall_clock;
 use super::scalar_functions::ScalarFunction;
 use super::term::Term;
 use crate::language::time::Zone;
@@ -111,6 +112,16 @@ impl Term {
                 "timezone" => Clock::Own(Zone::utc()),
                 "+" | "-" => of(&arguments[0]),
                 "date_bin" => of(&arguments[1]),
+                "time_bucket" => match &arguments[..] {
+                    [Self::Literal(Value::Interval(width)), .., Self::Literal(Value::Text(zone))]
+                        if follows_wall_clock(*width) =>
+                    {
+                        Zone::from_name(zone)
+                            .filter(|zone| zone != job_zone)
+                            .map_or(Clock::Written, Clock::Own)
+                    }
+                    _ => of(&arguments[1]),
+                },
                 "greatest" | "least" => of_any(&mut arguments.iter()),
                 "make_timestamp" | "to_timestamp_by_template" => match arguments.last() {
                     Some(Self::Literal(Value::Text(zone))) if zone == job_zone.name() => Clock::Written,

@@ -15,6 +15,7 @@
 //!
 //! The result `number` is the common type of those arguments, and `time` is `time_us` if an argument has microseconds.
 
+mod buckets;
 mod conditional;
 mod documents;
 mod encodings;
@@ -34,6 +35,7 @@ use regex::Regex;
 use serde::{Serialize, Serializer};
 use smallvec::SmallVec;
 
+pub(super) use self::buckets::follows_wall_clock;
 pub(super) use self::documents::normalize_json;
 pub(super) use self::patterns::{resolve_like, resolve_similar};
 use self::resolve::Call;

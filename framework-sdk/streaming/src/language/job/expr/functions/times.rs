@@ -118,6 +118,18 @@ pub(super) const FUNCTIONS: &[Function] = &[
         implementation: Resolved(resolve_bin),
     },
     Function {
+        names: &["time_bucket"],
+        signatures: &[
+            "interval, time[, 'zone'] -> time",
+            "interval, time, interval[, 'zone'] -> time",
+            "interval, time, time[, 'zone'] -> time",
+        ],
+        description: "The start of the [bucket](../streaming/sql.md#time-buckets) that has this time or date. \
+                      The third argument is an offset or an origin.",
+        example: ("time_bucket('1 week', TIMESTAMP '2024-03-01 10:44')", "2024-02-26T00:00:00Z"),
+        implementation: Resolved(super::buckets::resolve_bucket),
+    },
+    Function {
         names: &["AT TIME ZONE"],
         signatures: &["t AT TIME ZONE zone"],
         description: "`timezone(zone, t)`, or `to_utc(t, zone)` if `t` is a [local \

@@ -83,6 +83,7 @@ impl Parser<'_> {
             ("current_date", []) => return self.today(),
             ("+" | "-", [_, _]) => return self.resolve_sum(name, arguments),
             ("date_bin", [_, _, ..]) => return self.resolve_bin(arguments),
+            ("time_bucket", [_, times @ ..]) => self.find_bucket_zone(times)?,
             ("age", [time]) => return self.resolve_in_zone(name, vec![self.today()?, take(time)]),
             ("age" | "time_of_day", times) => {
                 for time in times {
@@ -191,6 +192,22 @@ impl Parser<'_> {
             *time = to_wall_clock(take(time), zone.clone());
         }
         Ok(from_wall_clock(resolve("date_bin", arguments, self.rules)?, zone))
+    }
+
+    /// Returns the zone for a `time_bucket` that names none. `arguments` follow its width.
+    fn find_bucket_zone(&self, arguments: &mut [TypedTerm]) -> ParseResult<Option<Zone>> {
+        let [time, options @ ..] = &mut *arguments else { return Ok(None) };
+        let zone = self.prepare_time(time)?;
+        if options.last().is_some_and(|last| last.as_text_literal().is_some()) {
+            return Ok(None);
+        }
+
+        // A date has no zone, but its origin may.
+        if !is_time(time) {
+            return options.first_mut().map_or(Ok(None), |origin| self.prepare_time(origin));
+        }
+        self.align(arguments)?;
+        Ok(zone)
     }
 
     fn today(&self) -> ParseResult {

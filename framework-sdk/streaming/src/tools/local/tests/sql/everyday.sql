@@ -75,6 +75,11 @@ SELECT id, price FROM source ORDER BY price DESC, id LIMIT 10;
 SELECT id FROM source ORDER BY quantity DESC NULLS LAST, discount NULLS FIRST, price * -1, id LIMIT 50 OFFSET 700;
 SELECT * FROM source ORDER BY product, ordered DESC;
 SELECT id, shop FROM source LIMIT 5;
+SELECT time_bucket(INTERVAL '1 week', ordered) AS week, count(*) FROM source GROUP BY 1;
+SELECT id, time_bucket('7 minutes', ordered), time_bucket('7 months', shipped), time_bucket('5 days', day),
+    time_bucket(INTERVAL '1 month', ordered, INTERVAL '10 days'),
+    time_bucket(INTERVAL '5 hours', shipped, TIMESTAMP '2024-03-01 00:30:00')
+FROM source ORDER BY id;
 SELECT DISTINCT shop, paid FROM source ORDER BY shop, paid;
 SELECT payload ->> 'channel' AS channel, count(*), sum((payload ->> 'points')::int) FROM source GROUP BY 1;
 SELECT id, CAST(price * 1.19 AS DECIMAL(10, 2)), greatest(quantity, 2), left(product, 2), sqrt(price), md5(product)

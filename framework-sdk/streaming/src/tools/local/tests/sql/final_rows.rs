@@ -1,5 +1,7 @@
 //! Finite aggregations and sorts over many batches, also across restarts, savepoints and changes of `source.finite`.
 
+mod buckets;
+
 use std::fs;
 use std::time::Duration;
 
