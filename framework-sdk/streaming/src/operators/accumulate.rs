@@ -1,17 +1,21 @@
-//! Accumulators for the aggregate functions. They are exact, and independent of the order of merging, except that
-//! `first`, `last` and `string_agg` break ties in time by that order.
+//! Accumulators for the aggregate functions. All but the sketches are exact. They are independent of the order of
+//! merging, except that `first`, `last`, `string_agg` and `array_agg` break ties in time by that order.
 
+mod distinct_sketch;
 mod histogram;
 mod interval_sum;
 mod moments;
+mod quantile_sketch;
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use self::distinct_sketch::DistinctSketch;
 use self::histogram::Histogram;
 use self::interval_sum::IntervalSum;
 use self::moments::Moments;
+use self::quantile_sketch::QuantileSketch;
 use super::float_sum::FloatSum;
 use super::groups::DistinctValues;
 use super::sort::{SortBuffer, TopRows};
@@ -58,6 +62,8 @@ pub(crate) enum Accumulator {
     Rows(Box<SortBuffer>),
     /// The records that `aggregate.rows` keeps.
     TopRows(Box<TopRows>),
+    DistinctSketch(Box<DistinctSketch>),
+    QuantileSketch(Box<QuantileSketch>),
 }
 
 impl Accumulator {
@@ -78,7 +84,8 @@ impl Accumulator {
             Function::CountDistinct
             | Function::SumDistinct
             | Function::AvgDistinct
-            | Function::StringAggDistinct => Self::Distinct(Box::default()),
+            | Function::StringAggDistinct
+            | Function::ArrayAggDistinct => Self::Distinct(Box::default()),
             Function::First => Self::First(None),
             Function::Last => Self::Last(None),
             Function::StddevSamp | Function::StddevPop | Function::VarSamp | Function::VarPop => {
@@ -89,7 +96,9 @@ impl Accumulator {
             }
             Function::MinBy => Self::MinBy(None),
             Function::MaxBy => Self::MaxBy(None),
-            Function::StringAgg => Self::List(Vec::new()),
+            Function::StringAgg | Function::ArrayAgg => Self::List(Vec::new()),
+            Function::ApproxCountDistinct => Self::DistinctSketch(Box::default()),
+            Function::ApproxPercentile => Self::QuantileSketch(Box::default()),
         }
     }
 
@@ -107,6 +116,8 @@ impl Accumulator {
             self,
             Self::Moments(_)
                 | Self::Histogram(_)
+                | Self::DistinctSketch(_)
+                | Self::QuantileSketch(_)
                 | Self::Intervals(_)
                 | Self::MinBy(_)
                 | Self::MaxBy(_)
@@ -147,6 +158,8 @@ impl Accumulator {
             }
             (Self::Moments(moments), Some(value)) => moments.add(value)?,
             (Self::Histogram(histogram), Some(value)) => histogram.add(value, 1)?,
+            (Self::DistinctSketch(sketch), Some(value)) => sketch.add(value),
+            (Self::QuantileSketch(sketch), Some(value)) => sketch.add(value)?,
             (Self::Intervals(sum), Some(Value::Interval(interval))) => sum.add(*interval)?,
             (Self::List(list), Some(value)) => list.push((Value::Int(time), value.clone())),
             _ => {}
@@ -172,6 +185,15 @@ impl Accumulator {
                 best.1.assign(value);
             }
             Some(_) => {}
+        }
+    }
+
+    /// Adds an element to an array. It may be null.
+    pub(super) fn add_element(&mut self, value: &Value, by: Value) {
+        match self {
+            Self::List(list) => list.push((by, value.clone())),
+            Self::Distinct(values) => values.insert(value),
+            _ => {}
         }
     }
 
@@ -205,6 +227,8 @@ impl Accumulator {
             }
             (Self::Moments(a), Self::Moments(b)) => a.merge(b)?,
             (Self::Histogram(a), Self::Histogram(b)) => a.merge(b)?,
+            (Self::DistinctSketch(a), Self::DistinctSketch(b)) => a.merge(b),
+            (Self::QuantileSketch(a), Self::QuantileSketch(b)) => a.merge(b)?,
             (Self::Intervals(a), Self::Intervals(b)) => a.merge(b)?,
             (a @ Self::MinBy(_), Self::MinBy(b)) | (a @ Self::MaxBy(_), Self::MaxBy(b)) => {
                 if let Some((by, value)) = b.as_deref() {
@@ -237,6 +261,8 @@ impl Accumulator {
                 tree(histogram.values().len(), size_of::<Value>() + size_of::<u64>())
                     + histogram.values().map(text).sum::<usize>()
             }
+            Self::DistinctSketch(sketch) => sketch.memory_bytes(),
+            Self::QuantileSketch(sketch) => sketch.memory_bytes(),
             Self::Intervals(sum) => size_of_val(&**sum),
             Self::MinBy(Some(best)) | Self::MaxBy(Some(best)) => pair(best),
             Self::List(list) => list.iter().map(pair).sum(),
@@ -269,6 +295,11 @@ impl Accumulator {
                 AggregateFunction::StringAggDistinct => {
                     join(sort_distinct(values).iter().collect(), spec, scale)
                 }
+                AggregateFunction::ArrayAggDistinct => {
+                    let mut sorted = list_unequal(values);
+                    sorted.sort_by_key(Value::is_null);
+                    join(sorted.iter().collect(), spec, scale)
+                }
                 _ => return Self::sum_of(values, spec)?.result(spec, scale, Rules::default()),
             },
             Self::First(_) | Self::Last(_) => self.to_timed_value(),
@@ -277,6 +308,10 @@ impl Accumulator {
             Self::Histogram(histogram) => {
                 let parameters = spec.parameters.as_ref().ok_or(Overflow)?;
                 histogram.result(spec.function, parameters, scale).ok_or(Overflow)?
+            }
+            Self::DistinctSketch(sketch) => Value::Int(sketch.estimate()),
+            Self::QuantileSketch(sketch) => {
+                sketch.result(spec.parameters.as_ref().ok_or(Overflow)?, spec.output).ok_or(Overflow)?
             }
             Self::Intervals(sum) => sum.result(is_average)?,
             Self::MinBy(best) | Self::MaxBy(best) => best.as_ref().map_or(Value::Null, |best| best.1.clone()),
@@ -378,7 +413,7 @@ fn sort_list<'a>(list: &'a [(Value, Value)], spec: &AggregateValue) -> Vec<&'a V
     entries.into_iter().map(|(_, value)| value).collect()
 }
 
-/// Returns the result of `string_agg` for values in ascending order.
+/// Returns the result of `string_agg` or `array_agg` for values in ascending order.
 fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
     let Some(parameters) = &spec.parameters else { return Value::Null };
     if values.is_empty() {
@@ -386,6 +421,15 @@ fn join(mut values: Vec<&Value>, spec: &AggregateValue, scale: i128) -> Value {
     }
     if parameters.descending {
         values.reverse();
+    }
+
+    if spec.function.builds_array() {
+        let mut array = String::new();
+        for value in values {
+            array.push(if array.is_empty() { '[' } else { ',' });
+            round_to_column(value.clone(), scale).write_json(&mut array);
+        }
+        return Value::Json(array + "]");
     }
 
     let to_text = |value: &Value| round_to_column(value.clone(), scale).to_text().into_owned();

@@ -134,8 +134,8 @@ impl PreciseTime {
         };
 
         let is_ordered = |value: &AggregateValue| {
-            use AggregateFunction::{First, Last, StringAgg};
-            matches!(value.function, First | Last | StringAgg)
+            use AggregateFunction::{ArrayAgg, First, Last, StringAgg};
+            matches!(value.function, First | Last | StringAgg | ArrayAgg)
         };
         (job.rules.applies(Correction::CompactState)
             && (spec.rows.is_some() || spec.values.iter().any(is_ordered)))
@@ -163,7 +163,8 @@ impl Aggregator {
         for (position, spec) in spec.values.iter().enumerate() {
             let value = spec.column.as_ref().map(locate);
             let by = spec.order_column().map(locate);
-            inputs.push(InputColumns { value, by });
+            let filter = spec.filter_column().map(locate);
+            inputs.push(InputColumns { value, by, is_array: spec.function.builds_array(), filter });
 
             let kind = spec.column.as_ref().map_or(Type::Int, |column| column.kind);
             scales.push(if is_precise(value) { PRECISE_SCALE } else { scale_of(kind) });
@@ -181,7 +182,7 @@ impl Aggregator {
             (0..keys.len()).filter(|key| spelled_names.contains(&spec.keys[*key])).collect();
         for (key, match_key) in spelled_keys.iter().zip(columns.len() + precise_inputs.len()..) {
             let spelling = Some(std::mem::replace(&mut keys[*key], match_key));
-            inputs.push(InputColumns { value: spelling, by: spelling });
+            inputs.push(InputColumns { value: spelling, by: spelling, ..InputColumns::default() });
         }
 
         let is_rounded = |position: &usize| {
@@ -198,7 +199,7 @@ impl Aggregator {
         let ranker =
             spec.rows.as_ref().map(|rows| Arc::new(RecordRanker::new(rows, &columns, &precise_inputs)));
         if let Some(ranker) = &ranker {
-            inputs.push(InputColumns { value: None, by: None });
+            inputs.push(InputColumns::default());
             ratios.extend(ranker.precise.iter().map(|column| keys.len() + column));
         }
         let output = job.aggregate.as_ref().map(|spec| OutputOperators::new(job, spec, &ratios));

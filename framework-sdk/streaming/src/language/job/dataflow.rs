@@ -167,10 +167,12 @@ impl Job {
     pub(crate) fn is_read_besides_values(&self, name: &str) -> bool {
         match &self.aggregate {
             Some(aggregate) if self.deduplicate.is_none() => {
-                let mut orders = aggregate.values.iter().filter_map(|value| value.order_column());
+                let values = aggregate.values.iter();
+                let mut others =
+                    values.flat_map(|value| value.order_column().into_iter().chain(value.filter_column()));
                 let ranked = aggregate.rows.iter().flat_map(|rows| rows.list_inputs());
                 aggregate.keys.iter().chain(ranked).any(|key| key == name)
-                    || orders.any(|column| column.name == name)
+                    || others.any(|column| column.name == name)
             }
             _ => true,
         }

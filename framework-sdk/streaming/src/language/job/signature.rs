@@ -340,8 +340,8 @@ fn describe_operators(job: &Job) -> String {
 fn describe_value(value: &AggregateValue, lineage: &Lineage) -> Fact {
     let with_inputs_named = |name_of: fn(Fact) -> String| {
         let mut value = AggregateValue { name: String::new(), ..value.clone() };
-        let order = value.parameters.as_mut().and_then(|parameters| parameters.by.as_mut());
-        for input in value.column.iter_mut().chain(order) {
+        let others = value.parameters.iter_mut().flat_map(|all| all.by.iter_mut().chain(&mut all.filter));
+        for input in value.column.iter_mut().chain(others) {
             input.name = name_of(lineage.column(&input.name));
         }
         value

@@ -14,7 +14,7 @@ use super::order::read_direction;
 use super::unsupported;
 use crate::language::job::JobError;
 
-pub(super) const AGGREGATES: [&str; 29] = [
+pub(super) const AGGREGATES: [&str; 35] = [
     "count",
     "count_distinct",
     "sum",
@@ -44,23 +44,17 @@ pub(super) const AGGREGATES: [&str; 29] = [
     "arg_min",
     "arg_max",
     "string_agg",
+    "array_agg",
+    "list",
+    "approx_count_distinct",
+    "approx_distinct",
+    "approx_percentile",
+    "approx_quantile",
 ];
 
 /// Common aggregates of databases. As unknown scalar functions, their arguments would be blamed for not being keys.
-const MISSING_AGGREGATES: [&str; 12] = [
-    "approx_count_distinct",
-    "approx_quantile",
-    "array_agg",
-    "bit_and",
-    "bit_or",
-    "corr",
-    "count_if",
-    "covar_pop",
-    "covar_samp",
-    "json_agg",
-    "jsonb_agg",
-    "list",
-];
+const MISSING_AGGREGATES: [&str; 8] =
+    ["bit_and", "bit_or", "corr", "count_if", "covar_pop", "covar_samp", "json_agg", "jsonb_agg"];
 
 /// What a call has besides the aggregated value.
 #[derive(Default)]
@@ -70,25 +64,29 @@ pub(super) struct Parameters {
     pub(super) descending: bool,
     /// What orders the records.
     pub(super) by: Option<Scalar>,
+    /// The `FILTER` of an array.
+    pub(super) filter: Option<Scalar>,
 }
 
 impl Parameters {
     /// Reads the parameters of a bound call.
     pub(super) fn of(call: &Scalar) -> Self {
-        let [_, constant, descending, by @ ..] = &*call.operands else { return Self::default() };
+        let [_, constant, descending, filter, by @ ..] = &*call.operands else { return Self::default() };
         Self {
             constant: (constant.node != Node::Null).then(|| constant.clone()),
             descending: descending.node == Node::Bool(true),
             by: by.first().cloned(),
+            filter: (filter.node != Node::Bool(true)).then(|| filter.clone()),
         }
     }
 
     fn into_operands(self) -> Vec<Scalar> {
-        if self.constant.is_none() && !self.descending && self.by.is_none() {
+        if self.constant.is_none() && !self.descending && self.by.is_none() && self.filter.is_none() {
             return Vec::new();
         }
         let constant = self.constant.unwrap_or_else(|| Node::Null.into());
-        [constant, Node::Bool(self.descending).into()].into_iter().chain(self.by).collect()
+        let filter = self.filter.unwrap_or_else(|| Node::Bool(true).into());
+        [constant, Node::Bool(self.descending).into(), filter].into_iter().chain(self.by).collect()
     }
 }
 
@@ -127,14 +125,20 @@ impl Binder<'_> {
         let order = order.map(|key| self.bind_call_order(key)).transpose()?;
 
         let name = find_job_function(name, is_distinct).ok_or_else(|| {
-            unsupported(function, "only count, sum, avg, min, max and string_agg take DISTINCT")
+            unsupported(function, "only count, sum, avg, min, max, string_agg and array_agg take DISTINCT")
         })?;
-        let (name, value, parameters) =
+        let (name, value, mut parameters) =
             match_arguments(name, &arguments, order).map_err(|reason| unsupported(function, reason))?;
 
         let value = match &function.filter {
-            // Every aggregate skips nulls.
-            Some(filter) => Scalar::new(Node::Case { has_subject: false }, vec![self.bind(filter)?, value]),
+            Some(filter) => {
+                let filter = self.bind(filter)?;
+                // Every other aggregate skips nulls.
+                if matches!(name, "array_agg" | "array_agg_distinct") {
+                    parameters.filter = Some(filter.clone());
+                }
+                Scalar::new(Node::Case { has_subject: false }, vec![filter, value])
+            }
             None if name == "count" && value.is_literal() => return Ok(Some(Node::Aggregate(name).into())),
             None => value,
         };
@@ -185,6 +189,7 @@ fn find_job_function(name: &'static str, is_distinct: bool) -> Option<&'static s
         ("sum", true) => "sum_distinct",
         ("avg", true) => "avg_distinct",
         ("string_agg", true) => "string_agg_distinct",
+        ("array_agg" | "list", true) => "array_agg_distinct",
         ("min" | "max", true) => name,
         (_, true) => return None,
         ("any_value", _) => "first",
@@ -192,6 +197,9 @@ fn find_job_function(name: &'static str, is_distinct: bool) -> Option<&'static s
         ("variance", _) => "var_samp",
         ("quantile_cont", _) => "percentile_cont",
         ("quantile_disc", _) => "percentile_disc",
+        ("list", _) => "array_agg",
+        ("approx_distinct", _) => "approx_count_distinct",
+        ("approx_quantile", _) => "approx_percentile",
         ("every", _) => "bool_and",
         ("arg_min", _) => "min_by",
         ("arg_max", _) => "max_by",
@@ -207,16 +215,19 @@ fn match_arguments(
 ) -> Result<(&'static str, Scalar, Parameters), &'static str> {
     let descending = order.as_ref().is_some_and(|order| order.descending);
     let order = order.map(|order| order.value);
-    let with_constant =
-        |constant: &Scalar| Parameters { constant: Some(constant.clone()), descending, by: None };
+    let with_constant = |constant: &Scalar| Parameters {
+        constant: Some(constant.clone()),
+        descending,
+        ..Parameters::default()
+    };
 
     let (value, parameters) = match (name, arguments, &order) {
         ("median", [value], None) => {
             let half = Node::Number("0.5".to_owned()).into();
             return Ok(("percentile_cont", value.clone(), with_constant(&half)));
         }
-        ("percentile_cont" | "percentile_disc", [fraction], Some(value))
-        | ("percentile_cont" | "percentile_disc", [value, fraction], None)
+        ("percentile_cont" | "percentile_disc" | "approx_percentile", [fraction], Some(value))
+        | ("percentile_cont" | "percentile_disc" | "approx_percentile", [value, fraction], None)
             if read_fraction(fraction).is_some() =>
         {
             (value, with_constant(fraction))
@@ -227,6 +238,16 @@ fn match_arguments(
                         quantile_cont(x, 0.95)",
             );
         }
+        ("approx_percentile", ..) => {
+            return Err("expected a value and a number from 0 to 1, as in approx_quantile(x, 0.95)");
+        }
+        ("array_agg", [value], _) => {
+            (value, Parameters { descending, by: order.clone(), ..Parameters::default() })
+        }
+        ("array_agg_distinct", [value], Some(by)) if by != value => {
+            return Err("with DISTINCT, ORDER BY must name the aggregated value");
+        }
+        ("array_agg_distinct", [value], _) => (value, Parameters { descending, ..Parameters::default() }),
         ("mode", [], Some(value)) => (value, Parameters { descending, ..Parameters::default() }),
         ("min_by" | "max_by", [value, by], None) => {
             (value, Parameters { by: Some(by.clone()), ..Parameters::default() })

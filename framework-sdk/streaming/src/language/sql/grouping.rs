@@ -358,8 +358,11 @@ fn translate_aggregate(item: &Item, relation: &Relation, inputs: &mut Vec<Item>)
     let Node::Aggregate(function) = item.value.node else {
         return Err(unsupported(&item.name, "expected an aggregate"));
     };
-    let Parameters { constant, descending, by } = Parameters::of(&item.value);
-    if relation.has_order_by && by.is_none() && matches!(function, "first" | "last" | "string_agg") {
+    let Parameters { constant, descending, by, filter } = Parameters::of(&item.value);
+    if relation.has_order_by
+        && by.is_none()
+        && matches!(function, "first" | "last" | "string_agg" | "array_agg")
+    {
         return Err(unsupported(
             "ORDER BY",
             format!("a subquery is not sorted; {function} goes by event time"),
@@ -367,7 +370,9 @@ fn translate_aggregate(item: &Item, relation: &Relation, inputs: &mut Vec<Item>)
     }
 
     let mut entry = build_table([("function", function.into()), ("as", item.name.as_str().into())]);
-    for (key, argument) in [("column", item.value.operands.first()), ("by", by.as_ref())] {
+    for (key, argument) in
+        [("column", item.value.operands.first()), ("by", by.as_ref()), ("filter", filter.as_ref())]
+    {
         if let Some(argument) = argument {
             entry.insert(key.to_owned(), add_input(argument, &item.name, relation, inputs).into());
         }

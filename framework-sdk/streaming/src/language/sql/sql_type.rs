@@ -34,7 +34,10 @@ impl Relation {
             Node::Case { has_subject } => of_operand(1 + usize::from(*has_subject)),
             Node::Window("date_bin") => of_operand(1),
             Node::Aggregate("min" | "max" | "first" | "last" | "min_by" | "max_by" | "mode")
-            | Node::Aggregate("percentile_cont" | "percentile_disc") => of_operand(0),
+            | Node::Aggregate("percentile_cont" | "percentile_disc" | "approx_percentile") => of_operand(0),
+            Node::Aggregate("array_agg" | "array_agg_distinct") => {
+                SqlType::Array(self.infer_type(&value.operands[0]).unwrap_or(Type::Text))
+            }
             Node::Function(name) => match name.as_str() {
                 "timezone" | "make_timestamp" | "localtimestamp" => SqlType::LocalTime,
                 "string_to_array" | "regexp_split_to_array" | "regexp_match" => SqlType::Array(Type::Text),

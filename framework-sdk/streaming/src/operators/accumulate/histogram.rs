@@ -52,22 +52,29 @@ impl Histogram {
         }
 
         let count: u128 = entries.iter().map(|(_, count)| u128::from(*count)).sum();
-        let parts = (parameters.fraction * FRACTION_PARTS as f64).round() as u128;
         match function {
             AggregateFunction::PercentileCont => {
-                let position = parts.checked_mul(count.checked_sub(1)?)?;
+                let position = to_parts(parameters.fraction).checked_mul(count.checked_sub(1)?)?;
                 let low = find_nth(&entries, position / FRACTION_PARTS)?;
                 let high = find_nth(&entries, position.div_ceil(FRACTION_PARTS))?;
                 interpolate(low, high, (position % FRACTION_PARTS).cast_signed(), scale)
             }
             AggregateFunction::PercentileDisc => {
-                let rank = parts.checked_mul(count)?.div_ceil(FRACTION_PARTS);
-                find_nth(&entries, rank.saturating_sub(1)).cloned()
+                find_nth(&entries, locate_percentile(parameters.fraction, count)?).cloned()
             }
             // Of equal maxima, `max_by_key` returns the last.
             _ => entries.iter().rev().max_by_key(|(_, count)| *count).map(|(value, _)| (*value).clone()),
         }
     }
+}
+
+/// Returns the index of the first of `count` values whose position reaches `fraction`.
+pub(super) fn locate_percentile(fraction: f64, count: u128) -> Option<u128> {
+    Some(to_parts(fraction).checked_mul(count)?.div_ceil(FRACTION_PARTS).saturating_sub(1))
+}
+
+fn to_parts(fraction: f64) -> u128 {
+    (fraction * FRACTION_PARTS as f64).round() as u128
 }
 
 /// Counts the spellings of one value, such as `1 day` and `24:00:00`, under the first of them.

@@ -32,12 +32,16 @@ enum Cell {
 }
 
 /// The columns of a row that an accumulator reads.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct InputColumns {
     /// `None` for a count of records, and for the top records.
     pub(crate) value: Option<usize>,
     /// The column that orders the records, for the functions that have one.
     pub(crate) by: Option<usize>,
+    /// An array keeps nulls.
+    pub(crate) is_array: bool,
+    /// The column that selects the records of an array.
+    pub(crate) filter: Option<usize>,
 }
 
 /// The shape that all groups of a job share.
@@ -123,7 +127,7 @@ impl GroupLayout {
         for ((_, cell), input) in self.cells.iter().zip(inputs) {
             let value = input.value.map(|index| &row[index]);
             let addend = match value {
-                Some(Value::Null) => continue,
+                Some(Value::Null) if !input.is_array => continue,
                 Some(Value::Int(v)) => i128::from(*v),
                 Some(Value::Decimal(v) | Value::ScaledDecimal { units: v, .. }) => *v,
                 _ => 0,
@@ -137,6 +141,12 @@ impl GroupLayout {
                 }
                 Cell::NullableSum(at) => add_nullable_sum(inline, at, addend)?,
                 Cell::External(index) => match (value, input.by) {
+                    (Some(value), by) if input.is_array => {
+                        if input.filter.is_none_or(|filter| row[filter] == Value::Bool(true)) {
+                            external[index]
+                                .add_element(value, by.map_or(Value::Int(time), |by| row[by].clone()));
+                        }
+                    }
                     (Some(value), Some(by)) => external[index].add_ordered(value, &row[by]),
                     (None, _) => self.add_record(&mut external[index], row, time)?,
                     _ => external[index].add(value, time)?,
@@ -373,9 +383,11 @@ fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, reader: &mut Reader
                 reader.0.split_off(..length)?;
             }
         }
-        // These are small, so they are checked by decoding them.
+        // These have a bounded size, so they are checked by decoding them.
         Accumulator::Moments(_)
         | Accumulator::Intervals(_)
+        | Accumulator::DistinctSketch(_)
+        | Accumulator::QuantileSketch(_)
         | Accumulator::MinBy(_)
         | Accumulator::MaxBy(_) => {
             reader.0 = postcard::take_from_bytes::<Accumulator>(tagged.0).ok()?.1;

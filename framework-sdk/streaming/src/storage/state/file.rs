@@ -322,6 +322,34 @@ mod tests {
         assert!(read(&location, &reference).unwrap_err().to_string().contains("does not match"));
     }
 
+    /// Stored sketches are merged with new ones, so the same values must always give the same bytes.
+    #[test]
+    fn sketches_keep_their_hashes_and_buckets() {
+        let mut sketches = [
+            Accumulator::DistinctSketch(Box::default()),
+            Accumulator::DistinctSketch(Box::default()),
+            Accumulator::QuantileSketch(Box::default()),
+            Accumulator::QuantileSketch(Box::default()),
+        ];
+        let layout = GroupLayout::new(0, sketches.to_vec(), false);
+        for number in -100_i64..2900 {
+            let text = Value::Text(format!("visitor-{}", number.rem_euclid(3)));
+            let float = Value::float(number.rem_euclid(3) as f64 - 0.5).unwrap();
+            for (sketch, value) in
+                sketches.iter_mut().zip([Value::Int(number), text, Value::Int(number), float])
+            {
+                sketch.add(Some(&value), 0).unwrap();
+            }
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let location = StorageLocation::local(dir.path());
+        let stored = include_bytes!("../../../../../tests/fixtures/sketches-1/state");
+        let reference = Disk::VOLATILE.write_new(&location, "d", stored).unwrap();
+        let expected = postcard::to_stdvec(&vec![(0_i64, Vec::<Value>::new(), sketches.to_vec())]).unwrap();
+        assert!(read_as(&layout, &location, &reference).unwrap().0 == expected);
+    }
+
     #[test]
     fn newer_accumulators_and_units_need_format_3() {
         let best = Accumulator::MaxBy(Some(Box::new((Value::Int(1), Value::Bool(true)))));

@@ -81,8 +81,12 @@ impl Context {
             facts.insert(column.name.clone(), self.facts_of(&column.name));
         }
         for value in &aggregate.values {
-            let counts =
-                matches!(value.function, AggregateFunction::Count | AggregateFunction::CountDistinct);
+            let counts = matches!(
+                value.function,
+                AggregateFunction::Count
+                    | AggregateFunction::CountDistinct
+                    | AggregateFunction::ApproxCountDistinct
+            );
             if let Some(input) = &value.column
                 && !counts
             {

@@ -33,6 +33,7 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
         Key::boolean("values[].descending").about("Reverse the order"),
         Key::number("values[].fraction", 0.0, 1.0).about("Fraction of a percentile, {min} to {max}"),
         Key::text("values[].separator").default(",").about("Text between the joined values"),
+        Key::text("values[].filter").about("For an array: `bool` column that selects its records"),
         Key::duration("expire_after", MIN_WINDOW, MAX_WINDOW).default_note("never").about(
             "Without `[window]`: forget a key after this time without a record; {min} to {max}. No effect \
              in a finite job",
@@ -71,13 +72,16 @@ pub struct AggregateValue {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct AggregateParameters {
-    /// The column that orders the records of `min_by`, `max_by` and `string_agg`.
+    /// The column that orders the records of `min_by`, `max_by`, `string_agg` and `array_agg`.
     pub by: Option<Column>,
     /// The position of a percentile, from 0 to 1.
     pub fraction: f64,
     /// What `string_agg` puts between two values.
     pub separator: String,
     pub descending: bool,
+    /// The column that is true in the records of an array. Other functions need none, because they skip nulls.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Column>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -120,10 +124,18 @@ pub enum AggregateFunction {
     StringAgg,
     /// The texts of the different values in their order, joined by a separator.
     StringAggDistinct,
+    /// A JSON array of the values, including nulls.
+    ArrayAgg,
+    /// A JSON array of the different values in their order, including null.
+    ArrayAggDistinct,
+    /// An estimate of `CountDistinct`, in bounded state.
+    ApproxCountDistinct,
+    /// An estimate of `PercentileDisc`, in bounded state.
+    ApproxPercentile,
 }
 
 /// The names of the functions in a job file. A function's first name is its main one.
-const FUNCTIONS: [(&str, AggregateFunction); 26] = [
+const FUNCTIONS: [(&str, AggregateFunction); 30] = [
     ("count", AggregateFunction::Count),
     ("sum", AggregateFunction::Sum),
     ("min", AggregateFunction::Min),
@@ -150,6 +162,10 @@ const FUNCTIONS: [(&str, AggregateFunction); 26] = [
     ("max_by", AggregateFunction::MaxBy),
     ("string_agg", AggregateFunction::StringAgg),
     ("string_agg_distinct", AggregateFunction::StringAggDistinct),
+    ("array_agg", AggregateFunction::ArrayAgg),
+    ("array_agg_distinct", AggregateFunction::ArrayAggDistinct),
+    ("approx_count_distinct", AggregateFunction::ApproxCountDistinct),
+    ("approx_percentile", AggregateFunction::ApproxPercentile),
 ];
 
 /// A column whose type an aggregate function does not take.
@@ -175,13 +191,23 @@ impl AggregateFunction {
         matches!(self, Self::Min | Self::Max | Self::PercentileDisc)
     }
 
+    pub(crate) fn builds_array(self) -> bool {
+        matches!(self, Self::ArrayAgg | Self::ArrayAggDistinct)
+    }
+
     /// Returns the type of the result for values of type `input`.
     ///
     /// # Errors
     /// What the function needs, if it takes no such values.
     pub(crate) fn result_type(self, input: Type) -> Result<Type, InputTypeError> {
         let expected = match self {
-            Self::Count | Self::CountDistinct => return Ok(Type::Int),
+            Self::Count | Self::CountDistinct | Self::ApproxCountDistinct => return Ok(Type::Int),
+            Self::ArrayAgg | Self::ArrayAggDistinct => return Ok(Type::Json),
+            Self::ApproxPercentile
+                if input.is_number() || input.is_time_or_date() || input == Type::Interval =>
+            {
+                return Ok(input);
+            }
             Self::StringAgg | Self::StringAggDistinct => return Ok(Type::Text),
             Self::Min | Self::Max | Self::First | Self::Last => return Ok(input),
             Self::PercentileDisc | Self::Mode | Self::MinBy | Self::MaxBy => return Ok(input),
@@ -202,7 +228,7 @@ impl AggregateFunction {
             Self::StddevSamp | Self::StddevPop | Self::VarSamp | Self::VarPop => "a numeric",
             Self::PercentileCont if input == Type::Interval => return Ok(input),
             Self::PercentileCont if input.is_time_or_date() => return Ok(Type::TimeMicros),
-            Self::PercentileCont => "a numeric, time or interval",
+            Self::PercentileCont | Self::ApproxPercentile => "a numeric, time or interval",
         };
         Err(InputTypeError::Unexpected { function: self, expected, input })
     }
@@ -214,12 +240,17 @@ impl AggregateValue {
         self.parameters.as_ref()?.by.as_ref()
     }
 
+    /// Returns the column that selects the records of an array, if it has one.
+    pub(crate) fn filter_column(&self) -> Option<&Column> {
+        self.parameters.as_ref()?.filter.as_ref()
+    }
+
     /// Returns the call, for a job's plan.
     pub(crate) fn describe(&self) -> String {
         let mut arguments = self.column.as_ref().map_or("records", |column| &column.name).to_owned();
-        if let Some(AggregateParameters { by, fraction, descending, .. }) = &self.parameters {
-            if matches!(self.function, AggregateFunction::PercentileCont | AggregateFunction::PercentileDisc)
-            {
+        if let Some(AggregateParameters { by, fraction, descending, filter, .. }) = &self.parameters {
+            use AggregateFunction::{ApproxPercentile, PercentileCont, PercentileDisc};
+            if matches!(self.function, PercentileCont | PercentileDisc | ApproxPercentile) {
                 arguments += &format!(", {fraction}");
             }
             if let Some(by) = by {
@@ -227,6 +258,9 @@ impl AggregateValue {
             }
             if *descending {
                 arguments += " descending";
+            }
+            if let Some(filter) = filter {
+                arguments += &format!(" where {}", filter.name);
             }
         }
         format!("{}({arguments}) as {}", self.function.name(), self.name)
@@ -377,7 +411,9 @@ fn read_parameters(
                 ..parameters
             });
         }
-        AggregateFunction::PercentileCont | AggregateFunction::PercentileDisc => {
+        AggregateFunction::PercentileCont
+        | AggregateFunction::PercentileDisc
+        | AggregateFunction::ApproxPercentile => {
             if !section.has("fraction") {
                 section.report("fraction", "missing: set a number from 0 to 1, such as 0.95");
             }
@@ -386,6 +422,15 @@ fn read_parameters(
         AggregateFunction::StringAgg | AggregateFunction::StringAggDistinct => {
             parameters.separator = section.text_or_default("separator");
             if function == AggregateFunction::StringAgg {
+                parameters.by = read_ordered_column(section, "by", columns);
+            }
+        }
+        AggregateFunction::ArrayAgg | AggregateFunction::ArrayAggDistinct => {
+            parameters.filter = read_column(section, "filter", columns);
+            if let Some(filter) = parameters.filter.as_ref().filter(|filter| filter.kind != Type::Bool) {
+                section.report("filter", format!("needs a bool column, not {}", filter.kind));
+            }
+            if function == AggregateFunction::ArrayAgg {
                 parameters.by = read_ordered_column(section, "by", columns);
             }
         }

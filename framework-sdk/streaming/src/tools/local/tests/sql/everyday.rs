@@ -65,6 +65,24 @@ const DIFFERENCES: [(&str, &str); 6] = [
     ("SELECT quantile_cont(price, 0.1234567) FROM source WHERE id < 2", "Percentiles of decimals"),
 ];
 
+/// Estimates, each with the exact query that DuckDB runs in its place, because its sketches are others.
+const ESTIMATES: [(&str, &str); 3] = [
+    (
+        "SELECT shop, approx_count_distinct(email), approx_count_distinct(day) FROM source GROUP BY 1",
+        "SELECT shop, count(DISTINCT email), count(DISTINCT day) FROM source GROUP BY 1",
+    ),
+    (
+        "SELECT round(approx_count_distinct(id) / 100.0) FROM source",
+        "SELECT round(count(DISTINCT id) / 100.0) FROM source",
+    ),
+    (
+        "SELECT shop, approx_quantile(price, 0.75), approx_quantile(discount, 0.5), approx_quantile(shipped, 0.25)
+         FROM source GROUP BY 1",
+        "SELECT shop, quantile_disc(price, 0.75), quantile_disc(discount, 0.5), quantile_disc(shipped, 0.25)
+         FROM source GROUP BY 1",
+    ),
+];
+
 fn write_tables(dir: &Path) {
     let mut rng = SmallRng::seed_from_u64(45);
     let mut csv =
@@ -114,6 +132,9 @@ async fn everyday_queries_agree_with_duckdb() {
 
     let (_, statements) = include_str!("everyday.sql").split_once('\n').unwrap();
     let mut queries: Vec<Query> = statements.split_terminator(";\n").map(Query::same).collect();
+    queries.extend(
+        ESTIMATES.map(|(tepui, duckdb)| Query { tepui: tepui.to_owned(), duckdb: duckdb.to_owned() }),
+    );
     queries.push(Query::same(&super::wide::write_statement()));
     let differing = DIFFERENCES.map(|(sql, _)| Query::same(sql));
     let mut results = comparison.run(&[queries.as_slice(), &differing].concat()).await;

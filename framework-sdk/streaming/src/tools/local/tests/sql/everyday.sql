@@ -75,6 +75,9 @@ SELECT id, price FROM source ORDER BY price DESC, id LIMIT 10;
 SELECT id FROM source ORDER BY quantity DESC NULLS LAST, discount NULLS FIRST, price * -1, id LIMIT 50 OFFSET 700;
 SELECT * FROM source ORDER BY product, ordered DESC;
 SELECT id, shop FROM source LIMIT 5;
+SELECT customer, array_agg(quantity), list(shop ORDER BY ordered DESC), array_agg(DISTINCT shop ORDER BY shop),
+    array_agg(quantity ORDER BY id) FILTER (WHERE paid), (array_agg(product ORDER BY ordered))[1]
+FROM source GROUP BY customer;
 SELECT time_bucket(INTERVAL '1 week', ordered) AS week, count(*) FROM source GROUP BY 1;
 SELECT id, time_bucket('7 minutes', ordered), time_bucket('7 months', shipped), time_bucket('5 days', day),
     time_bucket(INTERVAL '1 month', ordered, INTERVAL '10 days'),

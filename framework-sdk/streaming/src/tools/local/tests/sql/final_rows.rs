@@ -1,5 +1,6 @@
 //! Finite aggregations and sorts over many batches, also across restarts, savepoints and changes of `source.finite`.
 
+mod arrays_and_sketches;
 mod buckets;
 
 use std::fs;
