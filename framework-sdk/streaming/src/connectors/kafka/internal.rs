@@ -6,7 +6,7 @@ pub(crate) use krafka::__private::kafka_metadata;
 pub(crate) use krafka::__private::protocol::{
     AbortedTransaction, ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest,
     ListOffsetsRequest, ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse, Record,
-    RecordBatch, RecordBatchHeader,
+    RecordBatch, RecordBatchHeader, RecordHeader,
 };
 pub(crate) use krafka::__private::tls::connect_tls;
 #[cfg(test)]

@@ -167,7 +167,7 @@ fn read_bytes<'d>(encoded: &'d Datum<'_>) -> Result<Cow<'d, [u8]>, PayloadError>
     }
 }
 
-fn encode_bytes(bytes: &[u8], encoding: BytesEncoding) -> Result<String, PayloadError> {
+pub(crate) fn encode_bytes(bytes: &[u8], encoding: BytesEncoding) -> Result<String, PayloadError> {
     match encoding {
         BytesEncoding::Utf8 => str::from_utf8(bytes).map(str::to_owned).map_err(|_| {
             PayloadError::Invalid("the bytes are not UTF-8; set the column's `encoding` to `base64` or `hex`")

@@ -52,6 +52,10 @@ pub(crate) enum DecodeError {
     Binary(String),
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
+    #[error(
+        "column `{column}`: header {header:?} is not UTF-8; set the column's `encoding` to `base64` or `hex`"
+    )]
+    HeaderNotUtf8 { column: String, header: String },
     #[error("it is not UTF-8")]
     MessageNotUtf8,
     #[error("the message is not a JSON object: {0}")]
@@ -107,6 +111,10 @@ impl<'a> FieldParser<'a> {
     /// Disables the epoch unit check for a job that began before the check existed.
     pub(crate) fn with_legacy(self, legacy: bool) -> Self {
         Self { checks_epoch_unit: self.checks_epoch_unit && !legacy, ..self }
+    }
+
+    pub(crate) fn source(&self) -> &'a Source {
+        self.source
     }
 
     pub(crate) fn columns(&self) -> &'a [Column] {

@@ -77,8 +77,8 @@ pub(crate) use spec::generator::NEXMARK_COLUMNS;
 pub use spec::guarantee::Guarantee;
 pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{
-    Begin, KafkaCluster, KafkaCompression, KafkaLogin, KafkaMechanism, KafkaOauth, KafkaStart, KafkaTopic,
-    MessageFormat, OnGap, StartPoint, Taken, TokenEndpoint, TokenSource,
+    Begin, HeaderColumns, KafkaCluster, KafkaCompression, KafkaLogin, KafkaMechanism, KafkaOauth, KafkaStart,
+    KafkaTopic, MessageFormat, OnGap, OutputHeader, StartPoint, Taken, TokenEndpoint, TokenSource,
 };
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::registry::{AvroOutput, MessageDecoding};

@@ -18,7 +18,7 @@ pub use self::conflict::Conflict;
 use self::lineage::Lineage;
 use super::explain::{describe_columns, describe_window, format_millis};
 use super::expr::parser::parse_term;
-use super::{Aggregate, AggregateValue, Job, SortKey, TopRecords, Window, topology};
+use super::{Aggregate, AggregateValue, Job, OutputHeader, SortKey, TopRecords, Window, topology};
 use crate::language::digest::hex_sha256;
 use crate::language::value::Column;
 
@@ -80,6 +80,9 @@ pub(crate) struct Signature {
     /// The output columns by which the sink identifies a row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sink_key: Vec<String>,
+    /// The output columns that become the headers of a Kafka message.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sink_headers: Vec<OutputHeader>,
     /// The output column that marks a deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     delete_when: Option<String>,
@@ -124,6 +127,7 @@ impl Signature {
             output: job.output_columns(),
             selection: digest_selection(job),
             sink_key: job.sink.spec().key().to_vec(),
+            sink_headers: job.sink.kafka().map(|topic| topic.headers.clone()).unwrap_or_default(),
             delete_when: job.sink.postgres().and_then(|table| table.delete_when.clone()),
         };
 
@@ -303,6 +307,7 @@ impl Signature {
             key.clone_from(&self.sink_key);
         }
         job.sink.restore_columns(key, self.delete_when.clone());
+        job.sink.restore_headers(&self.sink_headers);
         job
     }
 

@@ -376,7 +376,7 @@ fn kafka_settings_are_validated_and_their_paths_resolved() {
             "from = 'offset', type = 'text'",
             "source.columns[0].type: must be int for this value of `from`",
         ),
-        ("", "from = 'header'", "source.columns[0].from: unknown value `header`"),
+        ("", "from = 'footer'", "source.columns[0].from: unknown value `footer`"),
         ("path = 'in'", "type = 'int'", "source.path: unknown key"),
     ] {
         let found = problems(&with(extra, column));

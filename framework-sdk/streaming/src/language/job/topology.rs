@@ -101,6 +101,10 @@ pub(super) fn list_parts(job: &Job) -> BTreeMap<String, Box<RawValue>> {
 /// format. Aliases and defaults are not among them: they let a column follow its field through a schema change.
 pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String> {
     let topic = source.kafka()?;
+    if let Some(header) = topic.headers.get(index) {
+        return Some(header.describe());
+    }
+
     let decoding = &topic.decoding;
     let field = decoding.fields.get(index)?;
 
@@ -109,7 +113,12 @@ pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String>
         Taken::Value if decoding.debezium.is_some() => settings.push("envelope debezium".to_owned()),
         Taken::Key if decoding.key_format.is_some() => settings.push("one of its fields".to_owned()),
         Taken::Value | Taken::Key | Taken::Envelope => {}
-        Taken::Partition | Taken::Offset | Taken::Timestamp | Taken::Deleted => return None,
+        Taken::Partition
+        | Taken::Offset
+        | Taken::Timestamp
+        | Taken::Deleted
+        | Taken::Header
+        | Taken::Headers => return None,
     }
 
     let is_text = matches!(source.columns.get(index)?.kind, Type::Text | Type::Json);

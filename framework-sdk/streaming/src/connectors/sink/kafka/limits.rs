@@ -8,9 +8,10 @@ use krafka::Compression;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::connectors::kafka::internal::{Record, RecordBatch};
+use super::message::{MessageLayout, OutputMessage};
+use crate::connectors::kafka::internal::{Record, RecordBatch, RecordHeader};
 use crate::connectors::registry::AvroEncoder;
-use crate::language::job::{KafkaCompression, KafkaTarget};
+use crate::language::job::{KafkaCompression, KafkaTarget, OutputHeader};
 
 /// The producer's buffer, less room for its own accounting.
 const MAX_MESSAGE_BYTES: u64 = (32 << 20) - 1024;
@@ -23,6 +24,7 @@ const FRAME_BYTES: u64 = 128;
 /// The messages that a topic accepts.
 pub(crate) struct MessageLimits {
     key: Vec<String>,
+    headers: Vec<OutputHeader>,
     /// Brokers apply this limit to a whole record batch, as it is sent and as it is stored.
     pub(super) max_bytes: u64,
     pub(super) sent_codec: Compression,
@@ -42,6 +44,7 @@ impl MessageLimits {
         let max_bytes = target.max_message_bytes.unwrap_or(u64::MAX).min(MAX_MESSAGE_BYTES);
         Self {
             key: target.key.clone(),
+            headers: target.headers.clone(),
             max_bytes,
             sent_codec: to_codec(target.compression),
             stored_codec: Compression::None,
@@ -61,7 +64,9 @@ impl MessageLimits {
     pub(crate) fn may_reject(&self, bytes: u64) -> bool {
         self.avro.is_some()
             || self.needs_key
-            || self.add_codec_overhead(measure_batch(bytes * self.key.len() as u64, bytes)) > self.max_bytes
+            || !self.headers.is_empty()
+            || self.add_codec_overhead(measure_batch(bytes * self.key.len() as u64, bytes, &[]))
+                > self.max_bytes
     }
 
     /// Returns why the topic would reject the row in `line`, if so.
@@ -70,28 +75,29 @@ impl MessageLimits {
             return None;
         }
 
-        let (avro_key, avro_value) = match self.avro.as_ref().map(|avro| avro.encode(line)) {
-            Some(Ok((key, value))) => (key, Some(value)),
-            Some(Err(reason)) => return Some(reason),
-            None => (None, None),
+        let layout = MessageLayout {
+            key: &self.key,
+            headers: &self.headers,
+            avro: self.avro.as_deref(),
+            legacy: self.legacy,
         };
-        let key = match avro_key {
-            Some(key) => Some(key),
-            None => message_key(&self.key, line, self.legacy).ok()?.map(String::into_bytes),
+        let message = match layout.encode(line) {
+            Ok(message) => message,
+            Err(reason) => return Some(reason),
         };
-        if self.needs_key && key.is_none() {
+        if self.needs_key && message.key.is_none() {
             return Some("the column of `sink.key` is null, which a compacted topic rejects");
         }
 
-        if !self.fits(key.as_deref(), avro_value.as_deref().unwrap_or(line)) {
+        if !self.fits(&message) {
             return Some("the row exceeds the topic's `max.message.bytes` or `sink.max_message_bytes`");
         }
         None
     }
 
     /// Returns whether a batch of only this message is within the limit. It is compressed only if in doubt.
-    fn fits(&self, key: Option<&[u8]>, value: &[u8]) -> bool {
-        let plain_bytes = measure_batch(key.map_or(0, |key| key.len() as u64), value.len() as u64);
+    fn fits(&self, OutputMessage { key, value, headers }: &OutputMessage<'_>) -> bool {
+        let plain_bytes = measure_batch(key.as_ref().map_or(0, Vec::len) as u64, value.len() as u64, headers);
         if self.add_codec_overhead(plain_bytes) <= self.max_bytes {
             return true;
         }
@@ -101,10 +107,12 @@ impl MessageLimits {
                 return plain_bytes <= self.max_bytes;
             }
             let mut batch = RecordBatch::new().with_compression(codec);
-            batch.add_record(Record::new(
-                key.map(Bytes::copy_from_slice),
-                Some(Bytes::copy_from_slice(value)),
-            ));
+            let mut record =
+                Record::new(key.as_deref().map(Bytes::copy_from_slice), Some(Bytes::copy_from_slice(value)));
+            for (name, value) in headers {
+                record.headers.push(RecordHeader { key: name.clone().into(), value: value.clone() });
+            }
+            batch.add_record(record);
             batch.encode().is_ok_and(|encoded| encoded.len() as u64 <= self.max_bytes)
         };
         plain_bytes <= MAX_MESSAGE_BYTES
@@ -132,11 +140,18 @@ pub(super) fn to_codec(compression: KafkaCompression) -> Compression {
 }
 
 /// Returns the size of a record batch that holds one message.
-fn measure_batch(key_bytes: u64, value_bytes: u64) -> u64 {
-    // Lengths are zigzag varints.
-    let with_length = |bytes: u64| bytes + u64::from((2 * bytes + 1).ilog2() / 7 + 1);
-    // Attributes, timestamp delta, offset delta and header count take one byte each.
-    BATCH_HEADER_BYTES + with_length(4 + with_length(key_bytes) + with_length(value_bytes))
+fn measure_batch(key_bytes: u64, value_bytes: u64, headers: &[(String, Option<Bytes>)]) -> u64 {
+    // Lengths and counts are zigzag varints.
+    let measure_number = |number: u64| u64::from((2 * number + 1).ilog2() / 7 + 1);
+    let with_length = |bytes: u64| bytes + measure_number(bytes);
+
+    let mut header_bytes = measure_number(headers.len() as u64);
+    for (name, value) in headers {
+        header_bytes +=
+            with_length(name.len() as u64) + with_length(value.as_ref().map_or(0, Bytes::len) as u64);
+    }
+    // Attributes, timestamp delta and offset delta take one byte each.
+    BATCH_HEADER_BYTES + with_length(3 + with_length(key_bytes) + with_length(value_bytes) + header_bytes)
 }
 
 /// Returns the message key of the row in `line`; `None` if there is no key column, or the only one is null.
@@ -190,6 +205,7 @@ mod tests {
         let limits = |sent_codec, stored_codec| MessageLimits {
             avro: None,
             key: Vec::new(),
+            headers: Vec::new(),
             max_bytes: 1000,
             sent_codec,
             stored_codec,
@@ -207,6 +223,20 @@ mod tests {
             assert!(limits(codec, Compression::None).rejection_reason(&repetitive).is_some(), "{codec:?}");
             assert!(limits(Compression::None, codec).rejection_reason(&repetitive).is_some(), "{codec:?}");
         }
+    }
+
+    #[test]
+    fn headers_are_measured_as_they_are_encoded() {
+        let headers: Vec<_> =
+            (0..70).map(|length| ("h".repeat(length), Some(Bytes::from("x".repeat(length))))).collect();
+        let mut record = Record::new(None, Some(Bytes::from_static(b"{}")));
+        for (name, value) in headers.clone() {
+            record = record.with_header(name, value.unwrap());
+        }
+
+        let mut batch = RecordBatch::new();
+        batch.add_record(record);
+        assert_eq!(measure_batch(0, 2, &headers), batch.encode().unwrap().len() as u64);
     }
 
     #[test]

@@ -7,9 +7,11 @@
 //! successor then takes the ID back.
 
 mod limits;
+mod message;
 mod producer;
 mod topics;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, S
 use crate::connectors::ServiceProbe;
 use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
 use crate::connectors::registry::AvroEncoder;
-use crate::language::job::{Job, KafkaTarget};
+use crate::language::job::{Job, KafkaTarget, OutputHeader};
 use crate::language::value::Column;
 use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::{OutputFile, Register};
@@ -35,7 +37,8 @@ use crate::storage::stall::StallTracker;
 use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
-use limits::{message_key, to_codec};
+use limits::to_codec;
+use message::{MessageLayout, OutputMessage};
 use producer::SinkProducer;
 use topics::{TopicConfig, create_marker_topic};
 
@@ -65,6 +68,7 @@ struct KafkaPublisher {
     /// Why that topic may lose the marker, as of the last connect.
     marker_risk: Option<String>,
     target: KafkaTarget,
+    /// The columns of a message's value.
     columns: Vec<Column>,
     /// Set once the registry has given the IDs of the job's Avro schemas.
     avro: Option<Arc<AvroEncoder>>,
@@ -95,7 +99,7 @@ impl SinkConnector for KafkaTarget {
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             marker_risk: None,
             target: self.clone(),
-            columns: job.output_columns(),
+            columns: OutputHeader::list_value_columns(&self.headers, &job.output_columns()),
             avro: None,
             staging: files.staging().clone(),
             producer: None,
@@ -296,22 +300,25 @@ impl KafkaPublisher {
         file: &OutputFile,
     ) -> Result<(), PublishError> {
         let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
+        let layout = MessageLayout {
+            key: &self.target.key,
+            headers: &self.target.headers,
+            avro: self.avro.as_deref(),
+            legacy: self.legacy,
+        };
+
         let mut in_flight = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            let unwritable = |reason: String| PublishError::permanent("checkpoint.path", reason);
-            let encoded = self.avro.as_ref().map(|avro| avro.encode(line)).transpose();
-            let (avro_key, value) = match encoded.map_err(|reason| unwritable(reason.to_owned()))? {
-                Some((key, value)) => (key, value.into()),
-                None => (None, content.slice_ref(line)),
-            };
-            let key = match avro_key {
-                Some(key) => Some(key),
-                None => message_key(&self.target.key, line, self.legacy)
-                    .map_err(|error| unwritable(error.to_string()))?
-                    .map(String::into_bytes),
+            let OutputMessage { key, value, headers } = layout
+                .encode(line)
+                .map_err(|reason| PublishError::permanent("checkpoint.path", reason.to_owned()))?;
+            let value = match value {
+                Cow::Borrowed(line) => content.slice_ref(line),
+                Cow::Owned(encoded) => encoded.into(),
             };
 
             let mut record = Record::new(&self.target.topic, value);
+            record.headers = headers;
             if let Some(key) = key {
                 record = record.key(key);
             }

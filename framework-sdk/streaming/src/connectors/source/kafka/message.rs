@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krafka::ConsumerRecord;
+use krafka::{ConsumerRecord, Headers};
 
-use super::partition_name;
+use super::{headers, partition_name};
 use crate::connectors::registry::{MessageError, MessagePart, SchemaHeaders, find_schema_id};
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::format::{JsonDecoder, MemberCheck, csv_message_fields};
@@ -28,6 +28,7 @@ pub(crate) struct Message {
     /// Set for the first record of a received request: its sender, which is empty without a number.
     pub(crate) begins_request_of: Option<Box<str>>,
     changes_key: bool,
+    headers: Headers,
 }
 
 impl From<ConsumerRecord> for Message {
@@ -41,6 +42,7 @@ impl From<ConsumerRecord> for Message {
             schema_headers: SchemaHeaders::find(&record.headers),
             begins_request_of: None,
             changes_key: record.headers.iter().any(|(name, _)| name == "__debezium.oldkey"),
+            headers: record.headers,
         }
     }
 }
@@ -62,6 +64,7 @@ impl Message {
             schema_headers: None,
             begins_request_of: None,
             changes_key: false,
+            headers: Headers::new(),
         }
     }
 
@@ -106,6 +109,7 @@ impl Message {
                     |_| self.find_framing_error(MessagePart::Key).unwrap_or(DecodeError::KeyNotUtf8);
                 parser.parse_value(index, str::from_utf8(key).map_err(invalid)?)?
             }
+            (Taken::Header | Taken::Headers, _) => headers::read_column(&self.headers, index, parser)?,
             (Taken::Partition, _) => Value::Int(i64::from(self.partition)),
             (Taken::Offset, _) => Value::Int(i64::try_from(self.offset).unwrap_or(i64::MAX)),
             (Taken::Timestamp, _) if self.timestamp_ms != NO_TIMESTAMP => Value::Time(self.timestamp_ms),

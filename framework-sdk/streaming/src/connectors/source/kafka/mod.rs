@@ -17,6 +17,7 @@
 //! overtaking.rs  unread messages that are older than a read one with their key (driver)
 //! reader.rs      reads exactly one range (executors)
 //! message.rs     a message → typed values
+//!   headers.rs   its headers → the same
 //! drift.rs       messages that the declared columns do not cover
 //! sample.rs      some messages, from which columns are inferred
 //! ```
@@ -24,6 +25,7 @@
 mod backlog;
 mod drift;
 mod enumerator;
+mod headers;
 mod message;
 mod mirror;
 mod offsets;

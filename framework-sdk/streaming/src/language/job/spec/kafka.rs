@@ -1,5 +1,6 @@
 //! Kafka settings of a job file, shared by source and sink: clusters, credentials and topics.
 
+pub(super) mod headers;
 mod oauth;
 mod start;
 #[cfg(test)]
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use tepui_job_file::keys::{Key, KeyGroup};
 
+pub use self::headers::{HeaderColumns, OutputHeader};
 pub use self::oauth::{KafkaOauth, TokenEndpoint, TokenSource};
 pub use self::start::{KafkaStart, StartPoint};
 use super::receiver::{TlsFiles, read_tls};
@@ -43,7 +45,7 @@ const SINK_FILE_KEYS: FileKeys = [
     "sink.oauth.ca_file",
 ];
 
-pub(super) const MESSAGE_PARTS: [(&str, (Taken, Option<Type>)); 7] = [
+pub(super) const MESSAGE_PARTS: [(&str, (Taken, Option<Type>)); 9] = [
     ("value", (Taken::Value, None)),
     ("key", (Taken::Key, None)),
     ("partition", (Taken::Partition, Some(Type::Int))),
@@ -51,6 +53,8 @@ pub(super) const MESSAGE_PARTS: [(&str, (Taken, Option<Type>)); 7] = [
     ("timestamp", (Taken::Timestamp, Some(Type::Time))),
     ("deleted", (Taken::Deleted, Some(Type::Bool))),
     ("envelope", (Taken::Envelope, None)),
+    ("header", (Taken::Header, None)),
+    ("headers", (Taken::Headers, Some(Type::Json))),
 ];
 const MECHANISMS: [(&str, KafkaMechanism); 3] = [
     ("plain", KafkaMechanism::Plain),
@@ -80,9 +84,13 @@ pub(super) const SOURCE_KEYS: KeyGroup = KeyGroup {
             .about("{choices} if unread messages were deleted, or a partition was truncated"),
         Key::boolean("skip_tombstones").about("Filter out messages without a value"),
         Key::choice("columns[].from", &MESSAGE_PARTS).default("value").about(
-            "`\"value\"`, `\"key\"`, `\"partition\"` (`int`), `\"offset\"` (`int`) or `\"timestamp\"` \
-             (`time`); with `envelope`, also `\"deleted\"` (`bool`) or `\"envelope\"`",
+            "`\"value\"`, `\"key\"`, `\"partition\"` (`int`), `\"offset\"` (`int`), `\"timestamp\"` \
+             (`time`), `\"header\"` or `\"headers\"` (`json`); with `envelope`, also `\"deleted\"` (`bool`) or \
+             `\"envelope\"`",
         ),
+        Key::text("columns[].header")
+            .default_note("the column's name")
+            .about("Name of the [header](../streaming/kafka.md#headers) to read"),
     ],
     includes: &[start::KEYS, CONNECTION_KEYS, DECODING_KEYS],
 };
@@ -171,6 +179,7 @@ pub struct KafkaTopic {
     /// Filter out messages without a value, instead of reading their value columns as null.
     pub skip_tombstones: bool,
     pub decoding: MessageDecoding,
+    pub headers: HeaderColumns,
 }
 
 /// Encoding of a message's value.
@@ -199,6 +208,10 @@ pub enum Taken {
     Deleted,
     /// A field of a change event itself, not of its row.
     Envelope,
+    /// One header.
+    Header,
+    /// All headers, as a JSON object.
+    Headers,
 }
 
 /// Start position of a job that has never run. Partitions added later are read from their beginning.
@@ -312,6 +325,7 @@ impl KafkaTopic {
             topic,
             format,
             taken: Vec::new(),
+            headers: HeaderColumns::default(),
             skip_tombstones: section.boolean("skip_tombstones"),
             from,
             start,

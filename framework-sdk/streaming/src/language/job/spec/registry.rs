@@ -36,7 +36,7 @@ const KEY_FORMATS: [(&str, Option<MessageFormat>); 5] = [
     ("json_schema", Some(MessageFormat::JsonSchema)),
 ];
 const MESSAGE_INDEXES: [(&str, bool); 2] = [("with_maps", true), ("without_maps", false)];
-const ENCODINGS: [(&str, BytesEncoding); 3] =
+pub(super) const ENCODINGS: [(&str, BytesEncoding); 3] =
     [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
 
 pub(super) const DECODING_KEYS: KeyGroup = KeyGroup {

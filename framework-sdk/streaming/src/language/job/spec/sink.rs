@@ -18,7 +18,7 @@ use tepui_job_file::keys::{Key, KeyGroup, Kind, ValueType};
 
 use super::bucket::BucketAccess;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Guarantee, expr};
+use crate::language::job::{Guarantee, OutputHeader, expr};
 use crate::language::value::Column;
 
 pub(crate) use files::FileOutput;
@@ -238,6 +238,16 @@ impl Sink {
             SinkTarget::Kafka(topic) => topic.key = key,
             SinkTarget::Table(columns) => *columns = key,
             SinkTarget::Files | SinkTarget::Webhook(_) | SinkTarget::Stdout => {}
+        }
+    }
+
+    /// Sets the headers with which an earlier job file staged its rows. Call it after the key is restored.
+    pub(crate) fn restore_headers(&mut self, headers: &[OutputHeader]) {
+        if let SinkTarget::Kafka(topic) = &mut self.target {
+            topic.headers = headers.to_vec();
+            for header in &mut topic.headers {
+                header.is_kept |= topic.key.contains(&header.column);
+            }
         }
     }
 

@@ -440,6 +440,7 @@ fn read_columns(
                 s.report("type", format!("must be {fixed} for this value of `from`, not {found}"));
             }
             kind = fixed.or(kind);
+            topic.headers.read_column(s, topic.taken.len(), &name, part);
             topic.taken.push(part);
             topic.decoding.read_column(s, kind.unwrap_or(Type::Text), part, topic.format);
         }

@@ -1,5 +1,6 @@
 //! Tests of connector settings, and of Kafka's timestamps, tombstones and message limits.
 
+mod kafka_headers;
 mod kafka_losses;
 mod kafka_source;
 

@@ -4,8 +4,8 @@ use serde_json::json;
 use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::{SERVER_KEYS, SchemaRegistry};
-use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
+use crate::language::job::{Job, OutputHeader};
 use crate::language::value::{Column, Type, scaled_decimal};
 
 /// The most that Spark, Flink and Parquet read.
@@ -122,7 +122,7 @@ impl Job {
     pub(crate) fn describe_output_schemas(&self) -> Vec<(&'static str, String)> {
         let Some(target) = self.sink.kafka() else { return Vec::new() };
         let Some(output) = &target.avro else { return Vec::new() };
-        let columns = self.output_columns();
+        let columns = OutputHeader::list_value_columns(&target.headers, &self.output_columns());
 
         let mut lines = vec![(
             "schema",

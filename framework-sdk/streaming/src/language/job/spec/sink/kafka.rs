@@ -7,7 +7,7 @@ use tepui_job_file::keys::{Key, KeyGroup};
 use super::{MAX_KEY_COLUMNS, Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
 use crate::language::job::parse::section::Section;
 use crate::language::job::spec::kafka::{
-    COMPRESSIONS, CONNECTION_KEYS, KafkaCluster, KafkaCompression, read_topic,
+    COMPRESSIONS, CONNECTION_KEYS, KafkaCluster, KafkaCompression, OutputHeader, headers, read_topic,
 };
 use crate::language::job::spec::registry::AVRO_OUTPUT_KEYS;
 use crate::language::job::{AvroOutput, Guarantee};
@@ -23,7 +23,7 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
             .default("none")
             .about("`\"gzip\"`, `\"snappy\"`, `\"lz4\"` or `\"zstd\"`"),
     ],
-    includes: &[CONNECTION_KEYS, AVRO_OUTPUT_KEYS],
+    includes: &[CONNECTION_KEYS, headers::OUTPUT_KEYS, AVRO_OUTPUT_KEYS],
 };
 
 /// A Kafka topic that receives rows as JSON or Avro, one transaction per batch.
@@ -38,6 +38,7 @@ pub struct KafkaTarget {
     pub compression: KafkaCompression,
     /// `None` if rows are written as JSON.
     pub avro: Option<AvroOutput>,
+    pub headers: Vec<OutputHeader>,
 }
 
 impl SinkSpec for KafkaTarget {
@@ -84,8 +85,10 @@ fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
     let cluster = KafkaCluster::read(section);
     let topic = read_topic(section);
     let key = read_key(section, columns);
+    let headers = OutputHeader::read_all(section, columns, &key);
     KafkaTarget {
-        avro: AvroOutput::read(section, &topic, columns, &key),
+        avro: AvroOutput::read(section, &topic, &OutputHeader::list_value_columns(&headers, columns), &key),
+        headers,
         cluster,
         topic,
         key,
