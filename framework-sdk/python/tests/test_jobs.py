@@ -1,5 +1,6 @@
 """The client's jobs and streams, against the cluster."""
 
+import datetime
 import json
 import tarfile
 import threading
@@ -13,6 +14,26 @@ import tepui
 
 def batch(name, command, **keys):
     return {"name": name, "kind": "batch", "command": command, **keys}
+
+
+def test_a_trigger_runs_a_pipeline_once_for_past_times(client):
+    command = "echo $TEPUI_SCHEDULED_TIME"
+    first = client.run(batch("step-1", command, schedule={"cron": "30 0 1,2 3 *", "time_zone": "Asia/Tokyo"}))
+    once = client.run(batch("step-once", command, after="step-1"))
+    assert "runs only once" in once.warnings[0]
+    once.stop(purge=True)
+    second = client.run(batch("step-2", command, after="step-1", schedule="@after"))
+
+    for _ in range(2):
+        runs = first.trigger(datetime.date(2024, 3, 1), "2024-03-02", idempotency_key="march")
+        assert all(run.wait(60).succeeded for run in runs)
+        assert [(run.name, run.run) for run in runs] == [("step-1", 1), ("step-1", 2), ("step-2", 1), ("step-2", 2)]
+    assert runs[2].logs() == "2024-03-01T00:30:00+09:00\n"
+
+    with pytest.raises(tepui.Invalid, match="at: expected a date"):
+        first.trigger("yesterday")
+    second.stop(purge=True)
+    first.stop(purge=True)
 
 
 def test_jobs_from_several_threads_run_once_each_through_a_leader_kill(cluster, client, tmp_path):

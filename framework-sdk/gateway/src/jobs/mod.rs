@@ -4,6 +4,7 @@ mod changes;
 mod logs;
 pub(super) mod lookup;
 mod reads;
+mod trigger;
 mod views;
 
 use tepui_jobs_core::spec::MAX_BATCH_COUNT;
@@ -60,6 +61,11 @@ const RUN: Parameter = Parameter {
     name: "run",
     description: "The run of a batch job. The default is the latest.",
     kind: ValueKind::Integer { min: 1, max: MAX_INTEGER },
+};
+const SCHEDULED_AT: Parameter = Parameter {
+    name: "scheduled_at_ms",
+    description: "Waits for the latest run with this scheduled time, such as one that a trigger has queued.",
+    kind: ValueKind::Integer { min: 0, max: MAX_INTEGER },
 };
 const VERSION: Parameter = Parameter {
     name: "version",
@@ -135,7 +141,7 @@ pub(super) const ROUTES: &[Route] = &[
         id: "wait_for_job",
         summary: "Waits until a run has ended, a version is healthy or has failed, or a stop is complete.",
         effect: Effect::Wait,
-        parameters: &[TIMEOUT, RUN, VERSION, UNTIL, ROLE, OWNER],
+        parameters: &[TIMEOUT, RUN, SCHEDULED_AT, VERSION, UNTIL, ROLE, OWNER],
         body: BodyKind::None,
         responses: &[(200, "The result, or the state at the timeout.")],
         response: schema_of::<JobWait>,
@@ -167,6 +173,19 @@ pub(super) const ROUTES: &[Route] = &[
         response: schema_of::<JobChange>,
         errors: CHANGE_ERRORS,
         handler: |call| Box::pin(changes::scale(call)),
+    },
+    Route {
+        method: "POST",
+        path: "/tepui/v1/jobs/{name}/trigger",
+        id: "trigger_job",
+        summary: "Runs the current version of a batch job and its dependents, now or for past times.",
+        effect: Effect::Change,
+        parameters: &[ROLE, OWNER],
+        body: BodyKind::Json(schema_of::<trigger::JobTrigger>),
+        responses: &[(200, "The runs were queued.")],
+        response: schema_of::<trigger::JobTriggerResult>,
+        errors: CHANGE_ERRORS,
+        handler: |call| Box::pin(trigger::trigger(call)),
     },
     Route {
         method: "POST",

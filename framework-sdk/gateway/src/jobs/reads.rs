@@ -8,7 +8,7 @@ use tepui_workloads::jobs::{WaitGoal, choose_goal, describe_missing, is_schedule
 use tokio::time::Instant;
 
 use super::views::{Job, JobList, JobSummary, JobWait};
-use super::{CURSOR, INDEX, PAGE_LIMIT, PREFIX, RUN, STATE, UNTIL, VERSION, lookup};
+use super::{CURSOR, INDEX, PAGE_LIMIT, PREFIX, RUN, SCHEDULED_AT, STATE, UNTIL, VERSION, lookup};
 use crate::call::{Call, Reply};
 use crate::error::{ApiError, ErrorCode};
 
@@ -103,7 +103,7 @@ impl Cursor {
 }
 
 pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
-    call.ensure_exclusive(&[RUN.name, VERSION.name, UNTIL.name])?;
+    call.ensure_exclusive(&[RUN.name, VERSION.name, UNTIL.name, SCHEDULED_AT.name])?;
     let started = Instant::now();
     let deadline = started + call.timeout();
     let awaits_deletion = call.text(UNTIL.name) == Some("deleted");
@@ -118,9 +118,10 @@ pub(super) async fn wait(call: Call) -> Result<Reply, ApiError> {
         Err(error) => return Err(error),
     };
 
-    let goal = match call.text(UNTIL.name) {
-        Some(_) => WaitGoal::Stopped { purge: awaits_deletion },
-        None => choose_goal(&first, call.integer(RUN.name), call.integer(VERSION.name))?,
+    let goal = match (call.text(UNTIL.name), call.integer(SCHEDULED_AT.name)) {
+        (Some(_), _) => WaitGoal::Stopped { purge: awaits_deletion },
+        (None, Some(at_ms)) => WaitGoal::Time(at_ms),
+        (None, None) => choose_goal(&first, call.integer(RUN.name), call.integer(VERSION.name))?,
     };
     // The driver keeps a job that expires only for a waiter that it knows of, so that poll must not queue.
     let mut must_announce = first.summary.expire_after_ms.is_some();

@@ -82,6 +82,8 @@ pub(super) struct JobSummary {
     signal: Option<u32>,
     /// When a job with `expire_after` that has ended is deleted.
     expires_at_ms: Option<u64>,
+    /// The last run that failed, unless a later one has succeeded or the job is stopped.
+    failed_run: Option<u64>,
 }
 
 /// A service or a batch job.
@@ -91,6 +93,8 @@ pub(super) struct Job {
     summary: JobSummary,
     /// Recent runs, oldest first.
     runs: Vec<JobRun>,
+    /// All times that the job remembers, including queued and skipped ones, oldest first.
+    times: Vec<JobTime>,
     /// Up to 20 terminated tasks, oldest first, then up to 1,000 active ones.
     tasks: Vec<JobTask>,
     endpoints: Vec<JobEndpoint>,
@@ -117,6 +121,8 @@ struct Counts {
 #[derive(Serialize, JsonSchema)]
 struct JobRun {
     run: u64,
+    /// The version of the job that it runs. Null from a job driver before 0.4.0.
+    version: Option<u64>,
     #[schemars(with = "String", extend("enum" = STATES))]
     state: JobState,
     counts: Counts,
@@ -129,6 +135,15 @@ struct JobRun {
     scheduled_at_ms: Option<u64>,
     started_at_ms: u64,
     finished_at_ms: Option<u64>,
+}
+
+/// A scheduled time, or the start of a run without one.
+#[derive(Serialize, JsonSchema)]
+struct JobTime {
+    at_ms: u64,
+    /// That of its latest run: `queued`, `waiting`, `running`, `succeeded`, `failed`, `stopped` or `skipped`.
+    #[schemars(with = "String")]
+    state: jobs::TimeState,
 }
 
 /// One attempt of an index.
@@ -180,6 +195,7 @@ impl JobSummary {
             exit_code: job.exit_code,
             signal: job.signal,
             expires_at_ms: job.expires_at_ms,
+            failed_run: job.results.and_then(|results| results.failed).map(|failed| failed.run),
         }
     }
 }
@@ -192,6 +208,7 @@ impl Job {
         Self {
             summary: JobSummary::new(status.summary, role),
             runs: status.runs.into_iter().map(JobRun::from).collect(),
+            times: status.times.iter().map(|time| JobTime { at_ms: time.at_ms, state: time.state }).collect(),
             tasks: status.tasks.into_iter().map(JobTask::from).collect(),
             endpoints: status.endpoints.into_iter().map(to_endpoint).collect(),
             events: status.events.into_iter().map(to_event).collect(),
@@ -210,6 +227,7 @@ impl From<jobs::RunStatus> for JobRun {
     fn from(run: jobs::RunStatus) -> Self {
         Self {
             run: run.run,
+            version: run.version,
             state: run.state,
             counts: run.counts.into(),
             failed_indexes: run.failed_indexes,

@@ -13,7 +13,7 @@ use tepui_jobs_status::{Counts, JobState, WaitingCause};
 
 pub(crate) use self::prepared::may_prepare;
 pub(crate) use self::results::summarize_results;
-pub(crate) use self::trigger::Trigger;
+pub(crate) use self::trigger::{MAX_ACTIVE_RUNS, RESTORE_REASON, Trigger};
 use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::indexes::{FAILED, INDEXES_PER_PAGE, IndexTable, SUCCEEDED};
@@ -23,7 +23,7 @@ use crate::storage::records::{RecordId, RunProgress, RunRecord, StopCause, TaskR
 use crate::tasks::TaskEnd;
 
 /// Runs that a job remembers, including the active ones.
-const MAX_RUNS: usize = 16;
+pub(crate) const MAX_RUNS: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct BatchRuns {
@@ -51,7 +51,7 @@ impl BatchRuns {
         let active: Vec<u64> = job.active_runs().map(|run| run.status.run).collect();
         self.drop_tables(job, |run| !active.contains(&run));
 
-        let run = job.record.runs.last().map_or(1, |last| last.status.run + 1);
+        let run = job.last_run_number() + 1;
         let table = IndexTable::new(job.spec().count);
         let status = RunProgress {
             run,
@@ -70,9 +70,10 @@ impl BatchRuns {
         if runs.len() >= MAX_RUNS
             && let Some(oldest) = runs.iter().position(|run| !run.is_active())
         {
-            runs.remove(oldest);
+            let oldest = runs.remove(oldest);
+            job.archive(&oldest);
         }
-        runs.push(RunRecord { status, version, released, canceled: false, aborted: false });
+        job.record.runs.push(RunRecord { status, version, released, canceled: false, aborted: false });
     }
 
     pub(crate) fn drop_tables(&mut self, job: &mut StoredJob, should_drop: impl Fn(u64) -> bool) {
@@ -129,6 +130,7 @@ impl BatchRuns {
     pub(crate) fn finish(&mut self, job: &mut StoredJob, now_ms: u64) {
         let latest = job.record.runs.last().map(|run| run.status.run);
         let mut obsolete = Vec::new();
+        let mut has_succeeded = false;
         for run in job.record.runs.iter_mut().filter(|run| run.is_active()) {
             let table = &self.tables[&run.status.run];
             let counts = table.counts();
@@ -144,6 +146,7 @@ impl BatchRuns {
             run.status.counts = Counts { waiting: 0, ..counts };
             run.status.failed_indexes = table.describe_failed();
             run.status.finished_at_ms = Some(now_ms);
+            has_succeeded |= run.status.state == JobState::Succeeded;
             job.unsaved.insert(RecordId::State);
             // Only the latest run can be rerun, and only if it did not succeed. Any other no longer needs its table.
             if run.status.state == JobState::Succeeded || Some(run.status.run) != latest {
@@ -151,6 +154,9 @@ impl BatchRuns {
             }
         }
 
+        if has_succeeded {
+            job.clear_skip();
+        }
         self.drop_tables(job, |run| obsolete.contains(&run));
     }
 

@@ -34,6 +34,8 @@ pub enum Command {
     Restart { name: String },
     /// Runs the unsuccessful indexes of the latest run again: those in `indexes`, or all if that is empty.
     Rerun { name: String, indexes: Vec<u32> },
+    /// Queues runs of a batch job's current version. Releases before 0.4.0 refuse it.
+    Trigger { name: String, request: TriggerRequest },
     /// Gives up the volumes of an instance whose agent the masters no longer know, so that it starts with empty ones.
     AbandonVolumes { name: String, index: u32 },
     /// Lists a page of the volumes whose IDs sort after `after`. An empty page ends the list.
@@ -83,6 +85,48 @@ pub enum Response {
     Volumes(Vec<InstanceVolumes>),
     /// The result of a [`Command::Transfer`] that does not end the transfer.
     Transfer(Box<TransferStatus>),
+    /// The result of [`Command::Trigger`], in dependency order. It is empty for a retry after the job's expiry.
+    Triggered(Vec<TriggeredJob>),
+}
+
+/// The runs that a trigger asks for. A date or a time without an offset is in the job's time zone.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TriggerRequest {
+    /// A time, or a date for all scheduled times of that day. The default is now.
+    pub at: Option<String>,
+    /// Selects all scheduled times from `at` through this date or time.
+    pub until: Option<String>,
+    /// Whether the batch jobs that start after the job run too.
+    pub dependents: bool,
+}
+
+/// The runs that a trigger has queued for one job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TriggeredJob {
+    pub name: String,
+    pub version: u64,
+    /// Oldest first.
+    pub times: Vec<TriggeredTime>,
+}
+
+/// The scheduled time of a triggered run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TriggeredTime {
+    pub at_ms: u64,
+    /// As in `TEPUI_SCHEDULED_TIME`.
+    pub time: String,
+}
+
+impl TriggeredJob {
+    /// Returns the only time, or the number and the range of several.
+    pub fn describe_times(&self) -> String {
+        match self.times.as_slice() {
+            [] => "no time".to_owned(),
+            [only] => only.time.clone(),
+            [first, .., last] => format!("{} times from {} to {}", self.times.len(), first.time, last.time),
+        }
+    }
 }
 
 /// A committed change.

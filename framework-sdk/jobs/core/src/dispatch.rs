@@ -8,20 +8,22 @@ use tepui_jobs_status::limits::{DEFINITION_LIMIT_PERCENT, MAX_JOBS, MAX_JOBS_WIT
 use crate::command::{Applied, Command, Rejection, Response};
 use crate::context::{Context, JobName};
 use crate::job::Job;
+use crate::pipeline::queue;
 use crate::scheduler::JobScheduler;
 use crate::service::StartGate;
 use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
 use crate::storage::records::{RecordId, hash, push_bounded};
+use crate::storage::times::ScheduleChange;
 use crate::volumes::find_volume_conflict;
 use crate::volumes::messages::{InstanceVolumes, TransferStep};
 
 const JOBS_PER_PAGE: usize = 250;
 const VOLUMES_PER_PAGE: usize = 500;
-const MAX_REMEMBERED_REQUESTS: usize = 32;
+pub(crate) const MAX_REMEMBERED_REQUESTS: usize = 32;
 
 type JobChange<'a> = dyn Fn(&mut Job, &mut Context) -> Result<bool, Rejection> + 'a;
 
-fn not_found(name: &str) -> Rejection {
+pub(crate) fn not_found(name: &str) -> Rejection {
     Rejection::NotFound(format!("job '{name}' does not exist; `tepui job status` lists the jobs"))
 }
 
@@ -97,6 +99,7 @@ impl JobScheduler {
                 job.require_running_service()?;
                 job.service.begin_restart(&mut job.stored, context).map(|()| true)
             }),
+            Command::Trigger { name, request } => self.on_trigger(&name, &request, key),
             Command::Rerun { name, indexes } => {
                 self.apply(&name, key, &|job, context| job.rerun(context.now_ms, &indexes))
             }
@@ -153,7 +156,7 @@ impl JobScheduler {
         Ok(Response::Transfer(Box::new(status?)))
     }
 
-    fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
+    pub(crate) fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
         let key = key?;
         let requests =
             self.jobs.get(name).map_or(&self.context.record.purges, |job| &job.stored.record.requests);
@@ -161,7 +164,12 @@ impl JobScheduler {
         found.or_else(|| self.context.expired_keys.find(name, key))
     }
 
-    fn apply(&mut self, name: &str, key: Option<u64>, change: &JobChange<'_>) -> Result<Response, Rejection> {
+    pub(crate) fn apply(
+        &mut self,
+        name: &str,
+        key: Option<u64>,
+        change: &JobChange<'_>,
+    ) -> Result<Response, Rejection> {
         if let Some(applied) = self.find_request(name, key) {
             return Ok(Response::Applied(applied));
         }
@@ -232,6 +240,14 @@ impl JobScheduler {
     }
 
     fn validate_dependencies(&self, spec: &JobSpec) -> Result<(), String> {
+        if let Some(followed) = spec.followed_job()
+            && self.spec(followed).is_some_and(|other| other.kind == JobKind::Service)
+        {
+            return Err(format!(
+                "after: '{followed}' is a service, which has no runs to follow; name a batch job first"
+            ));
+        }
+
         let mut visited = BTreeSet::new();
         // A service that runs no longer needs what it has waited for.
         let job = self.jobs.get(spec.name.as_str()).map(|job| &job.stored);
@@ -274,6 +290,14 @@ impl Job {
         let retries = job.record.failed_version == Some(job.record.version);
         let changed = is_new || retries || job.record.stopped || job.record.count != spec.count;
 
+        let is_replacement = old.is_some() && reschedules && !was_stopped;
+        if is_replacement && let Some(last_due_ms) = job.find_due_time(now_ms) {
+            job.edit_times().schedule_change = Some(ScheduleChange { at_ms: now_ms, last_due_ms });
+        }
+        if spec.followed_job().is_none() && job.times.followed.is_some() {
+            job.edit_times().followed = None;
+        }
+
         if changed {
             let mut version = job.record.version;
             if is_new {
@@ -315,6 +339,7 @@ impl Job {
             job.edit().stopped = true;
             job.edit().purge |= purge;
             self.trigger.stop();
+            queue::stop(job);
             job.set_restart(None);
             self.service.vacancies.set_repair(job, false);
             self.service.gate.set(job, StartGate::Initial);

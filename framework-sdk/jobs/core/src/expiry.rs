@@ -84,7 +84,7 @@ impl JobExpiry {
 }
 
 fn find_end_ms(job: &StoredJob) -> Option<u64> {
-    if job.active_runs().next().is_some() || !job.tasks.is_empty() {
+    if job.active_runs().next().is_some() || !job.tasks.is_empty() || !job.times.queue.is_empty() {
         return None;
     }
     job.record.runs.last()?.status.finished_at_ms
@@ -94,7 +94,7 @@ fn find_end_ms(job: &StoredJob) -> Option<u64> {
 fn list_needed_jobs(job: &StoredJob, is_gated: bool) -> BTreeSet<JobName> {
     let held = job.active_runs().filter(|run| !run.released);
     let mut specs: Vec<_> = held.map(|run| &*job.specs[&run.version]).collect();
-    if is_gated || (job.spec().schedule.is_some() && !job.record.stopped) {
+    if is_gated || !job.times.queue.is_empty() || (job.spec().schedule.is_some() && !job.record.stopped) {
         specs.push(job.spec());
     }
     specs.into_iter().flat_map(|spec| &spec.after).map(|name| JobName::from(name.as_str())).collect()

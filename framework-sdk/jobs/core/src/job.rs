@@ -14,6 +14,7 @@ use crate::batch::{BatchRuns, Trigger};
 use crate::context::{Context, Deadlines, JobName};
 use crate::exits::ExitRecord;
 use crate::expiry::JobExpiry;
+use crate::pipeline::queue;
 use crate::placement::{Demand, PlacementState};
 use crate::service::{ServiceState, StartGate};
 use crate::spec::RestartPolicy;
@@ -88,7 +89,12 @@ impl Job {
     fn advance_batch(&mut self, context: &mut Context, deadlines: &mut Deadlines) -> u32 {
         let job = &mut self.stored;
         self.runs.finish(job, context.now_ms);
+        if queue::has_turn(job) {
+            queue::start_next(job, &mut self.runs, context, deadlines);
+        }
         let held = self.trigger.fire(job, &mut self.runs, context, deadlines);
+        let held = held.or_else(|| queue::start_next(job, &mut self.runs, context, deadlines));
+
         self.blocked_reason = self.runs.advance(job, context.now_ms, deadlines).or(held);
         self.runs.next_startable(job).map_or(0, |(_, tasks)| tasks)
     }
@@ -101,7 +107,7 @@ impl Job {
             self.stored.record.events.clear();
         }
         if self.is_purged() {
-            self.stored.unsaved.extend([RecordId::State, RecordId::Exits, RecordId::Gaps]);
+            self.stored.unsaved.extend([RecordId::State, RecordId::Exits, RecordId::Gaps, RecordId::Times]);
             self.stored.unsaved.extend(self.stored.specs.keys().map(|&version| RecordId::Spec { version }));
             self.runs.drop_tables(&mut self.stored, |_| true);
         }
@@ -150,6 +156,7 @@ impl Job {
             RecordId::Gaps => (!self.trigger.gaps().is_empty()).then(|| encode(self.trigger.gaps())),
             RecordId::Repair => self.service.vacancies.is_repair().then(|| encode(&())),
             RecordId::State => Some(encode(&self.stored.record)),
+            RecordId::Times => (!self.stored.times.is_empty()).then(|| encode(&self.stored.times)),
             RecordId::Restart => Some(encode(&self.stored.restart_through?)),
             RecordId::Indexes { run, page } => Some(encode(&self.runs.table(run)?.save_page(page)?)),
             RecordId::Pins { page } => {

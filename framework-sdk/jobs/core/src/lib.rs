@@ -21,6 +21,7 @@ mod io;
 mod job;
 mod obstacle;
 mod offers;
+mod pipeline;
 mod placement;
 pub mod schedule;
 mod scheduler;
@@ -35,13 +36,13 @@ mod views;
 mod volumes;
 
 pub use calls::framework_info;
-pub use command::{Applied, Command, Rejection, Response};
+pub use command::{Applied, Command, Rejection, Response, TriggerRequest, TriggeredJob, TriggeredTime};
 pub use io::{Config, Effect, Input, Write};
 pub use scheduler::JobScheduler;
 pub use storage::records::{RECORD_PREFIX, RecordError};
 pub use tepui_jobs_status::{
     Blocked, BlockedAction, Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan,
-    RunStatus, TaskSummary, UploadedFile, WaitingCause, needs,
+    RunStatus, RunTime, TaskSummary, TimeState, UploadedFile, WaitingCause, needs,
 };
 pub use volumes::messages::{
     InstanceVolumes, TransferKind, TransferStatus, TransferStep, VolumeLocation, VolumeUse,

@@ -8,11 +8,16 @@
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::civil::{Date, DateTime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 use serde::{Deserialize, Serialize};
 
 use crate::spec::SpecError;
+
+/// In place of a cron expression, it makes a job follow another. A driver of an earlier release can read such a job,
+/// and finds no time for it.
+pub const FOLLOW_CRON: &str = "@after";
 
 /// What happens when a run is due while an earlier one is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +69,11 @@ impl Schedule {
         }
     }
 
+    /// Returns whether the runs of another job take the place of scheduled times.
+    pub fn follows(&self) -> bool {
+        self.cron == FOLLOW_CRON
+    }
+
     /// Returns the first scheduled time after a Unix time.
     pub fn next_after(&self, time_ms: u64) -> Option<u64> {
         let next = self.parse_cron().ok()?.find_next_occurrence(&self.to_local(time_ms)?, false).ok()?;
@@ -74,6 +84,33 @@ impl Schedule {
     pub fn latest_until(&self, time_ms: u64) -> Option<u64> {
         let latest = self.parse_cron().ok()?.find_previous_occurrence(&self.to_local(time_ms)?, true).ok()?;
         latest.timestamp().as_millisecond().try_into().ok()
+    }
+
+    /// Returns the scheduled times of a period, including its ends.
+    pub(crate) fn iter_between(&self, from_ms: u64, until_ms: u64) -> impl Iterator<Item = u64> {
+        let first_ms = self.next_after(from_ms.saturating_sub(1));
+        std::iter::successors(first_ms, move |time_ms| self.next_after(*time_ms))
+            .take_while(move |time_ms| *time_ms <= until_ms)
+    }
+
+    /// Returns the first and the last second of a date, or twice the second of a time, in Unix milliseconds.
+    pub(crate) fn parse_period(&self, text: &str) -> Option<(u64, u64)> {
+        let zone = self.find_zone()?;
+        let to_ms = |time: Timestamp| u64::try_from(time.as_millisecond()).ok().map(|ms| ms - ms % 1000);
+        let local_to_ms = |time: DateTime| to_ms(zone.to_timestamp(time).ok()?);
+
+        if !text.contains(['T', 't', ' ', '[']) {
+            let start = text.parse::<Date>().ok()?.at(0, 0, 0, 0);
+            return Some((local_to_ms(start)?, local_to_ms(start.tomorrow().ok()?)?.checked_sub(1000)?));
+        }
+
+        let time_ms = match text.parse::<Timestamp>() {
+            Ok(time) => to_ms(time)?,
+            // The parser of local times would ignore a time zone in brackets.
+            Err(_) if text.contains('[') => return None,
+            Err(_) => local_to_ms(text.parse().ok()?)?,
+        };
+        Some((time_ms, time_ms))
     }
 
     /// Formats a Unix time in the schedule's time zone, as in RFC 3339.
@@ -100,6 +137,15 @@ impl Schedule {
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
         let invalid = |key: &str, message: String| Err(SpecError { key: format!("schedule.{key}"), message });
 
+        if self.follows() {
+            let message =
+                "\"@after\" takes its times and their zone from the followed job; remove the other keys";
+            return if *self == Self::new(FOLLOW_CRON) {
+                Ok(())
+            } else {
+                invalid("cron", message.to_owned())
+            };
+        }
         if self.find_zone().is_none() {
             let message =
                 format!("unknown time zone `{}`, expected a name such as \"Europe/Berlin\"", self.time_zone);

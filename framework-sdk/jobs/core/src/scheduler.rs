@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tepui_jobs_status::JobState;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::call;
 
@@ -16,7 +15,7 @@ use crate::demands::StatedDemands;
 use crate::directed::DirectedOffers;
 use crate::expiry::{Expiries, PendingWatch};
 use crate::io::{Config, Effect, Input};
-use crate::job::{Job, WaitingReason};
+use crate::job::Job;
 use crate::offers::{OfferPool, is_imminent};
 use crate::placement::QueueKey;
 use crate::spec::JobSpec;
@@ -333,6 +332,7 @@ impl JobScheduler {
 
             // Last, so that a run sees a dependency's run that was scheduled for the same time.
             for name in &blocked {
+                self.follow_runs(name);
                 self.check_dependencies(name);
                 self.check_service_dependencies(name);
                 if self.update_drain_dependents(name) {
@@ -370,45 +370,6 @@ impl JobScheduler {
         }
         self.unsaved.insert(name.clone());
         self.update_expiry(name);
-    }
-
-    /// Releases or fails the job's oldest run that waits for `after`.
-    fn check_dependencies(&mut self, name: &JobName) {
-        let Some(job) = self.jobs.get(name).map(|job| &job.stored) else { return };
-        let Some(position) = job.record.runs.iter().position(|run| run.is_active() && !run.released) else {
-            return;
-        };
-
-        let run = &job.record.runs[position];
-        let mut awaited = None;
-        let mut failed = None;
-        for dependency in &job.specs[&run.version].after {
-            let other = self.jobs.get(dependency.as_str()).map(|other| &other.stored);
-            match other.map_or(JobState::Failed, |other| other.result_for_dependent(run.status.started_at_ms))
-            {
-                JobState::Succeeded => {}
-                JobState::Pending => {
-                    self.dependents.entry(dependency.as_str().into()).or_default().insert(name.clone());
-                    awaited = other.map(|other| other.describe_wait());
-                }
-                _ => {
-                    failed =
-                        Some(format!("run {} failed: job '{dependency}' did not succeed", run.status.run))
-                }
-            }
-        }
-
-        let Some(job) = self.jobs.get_mut(name) else { return };
-        if let Some(message) = failed {
-            job.stored.edit().runs[position].aborted = true;
-            job.stored.log(self.context.now_ms, &message);
-        } else if awaited.is_some() {
-            job.blocked_reason = awaited.map(WaitingReason::other);
-            return;
-        } else {
-            job.stored.edit().runs[position].released = true;
-        }
-        self.changed.insert(name.clone());
     }
 
     /// Returns how many tasks may be launched now.
@@ -555,9 +516,13 @@ impl JobScheduler {
     }
 
     fn start_commit(&mut self) {
+        // No stored job may have acted on a run of a dependency that a successor does not know.
+        let unsaved = std::mem::take(&mut self.unsaved);
+        let unsaved = self.sort_by_dependency(unsaved);
+
         let context = &mut self.context;
         let mut changes = Vec::new();
-        for name in std::mem::take(&mut self.unsaved) {
+        for name in unsaved {
             let Some(job) = self.jobs.get_mut(&name) else { continue };
             job.runs.prepare_launches(&mut job.stored, context);
             changes.push(job.take_changes(&context.store));

@@ -56,7 +56,7 @@ pub struct TaskLaunch<'a> {
     pub index: u32,
     pub attempt: u32,
     pub count: u32,
-    pub scheduled_at_ms: Option<u64>,
+    pub scheduled_time: Option<&'a str>,
     /// Host ports, in the order of their names.
     pub ports: &'a [u16],
     /// The hosts of a gang's tasks by index, separated by commas.
@@ -124,7 +124,8 @@ pub fn port_variable(port: &str) -> String {
 /// Returns the names of the variables that every task of a job has.
 pub(crate) fn list_variables(spec: &JobSpec) -> BTreeSet<String> {
     let ports = spec.task.ports.iter().map(|name| PortBinding { name, host: 1, container: 1 });
-    let launch = TaskLaunch { scheduled_at_ms: Some(0), ..TaskLaunch::default() };
+    let launch =
+        TaskLaunch { scheduled_time: spec.schedule.is_some().then_some(""), ..TaskLaunch::default() };
     let environment = build_environment(spec, &launch, &ports.collect::<Vec<_>>());
 
     let mut names: BTreeSet<String> = AGENT_VARIABLES.map(str::to_owned).into();
@@ -145,7 +146,7 @@ fn build_environment(spec: &JobSpec, launch: &TaskLaunch<'_>, ports: &[PortBindi
         Some(launch.count.to_string()),
         Some(launch.attempt.to_string()),
         Some(launch.host.to_owned()),
-        spec.schedule.as_ref().zip(launch.scheduled_at_ms).map(|(schedule, ms)| schedule.format_time(ms)),
+        launch.scheduled_time.map(str::to_owned),
         spec.gang.then(|| launch.gang_hosts.to_owned()),
     ];
 

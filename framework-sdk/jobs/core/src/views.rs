@@ -34,7 +34,9 @@ impl Job {
             _ if run.is_some_and(RunRecord::is_active) => state,
             true if job.record.purge || !job.tasks.is_empty() => JobState::Stopping,
             true => JobState::Stopped,
-            false if self.trigger.next_run_at_ms().is_some() => JobState::Scheduled,
+            false if self.trigger.next_run_at_ms().is_some() || job.followed_job().is_some() => {
+                JobState::Scheduled
+            }
             false => state,
         };
 
@@ -175,6 +177,7 @@ impl Job {
             let exit = self.exits.find_for_run(run);
             RunStatus {
                 run: run.status.run,
+                version: Some(run.version),
                 state,
                 counts,
                 failed_indexes: failed.unwrap_or_else(|| run.status.failed_indexes.clone()),
@@ -192,6 +195,7 @@ impl Job {
             rollout_failure: self.service.rollout.update_failure().cloned(),
             restart_failure: self.service.rollout.restart_failure().cloned(),
             runs: runs.collect(),
+            times: job.list_times(MAX_LISTED_ITEMS),
             tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
             endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
             dependents: Vec::new(),

@@ -119,6 +119,10 @@ pub(super) fn mark_waiting(response: &mut Response, reason: &str) {
     match response {
         Response::Jobs(jobs) => jobs.iter_mut().for_each(mark),
         Response::Status(status) => mark(&mut status.summary),
-        Response::Applied(_) | Response::Plan(_) | Response::Volumes(_) | Response::Transfer(_) => {}
+        Response::Applied(_)
+        | Response::Plan(_)
+        | Response::Volumes(_)
+        | Response::Transfer(_)
+        | Response::Triggered(_) => {}
     }
 }

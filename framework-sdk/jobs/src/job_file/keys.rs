@@ -207,7 +207,7 @@ const BATCH_KEYS: KeyGroup = KeyGroup {
         Key::boolean("gang").about("Start all tasks or none"),
         Key::new("schedule", ValueType::AnyOf(&[ValueType::Text, ValueType::Table]))
             .about("A string, as in `schedule = \"@daily\"`, is short for `schedule.cron`"),
-        Key::text("schedule.cron").required().about("[Cron expression](README.md#schedules)"),
+        Key::text("schedule.cron").required().about("[Cron expression](README.md#schedules), or `\"@after\"` to [follow a job](pipelines.md#following-a-job)"),
         Key::text("schedule.time_zone").default("UTC").about("IANA name"),
         Key::choice("schedule.overlap", &OVERLAP_POLICIES).default("skip").about("{choices}"),
         Key::choice("schedule.missed", &MISSED_POLICIES).default("latest").about("{choices}"),

@@ -88,13 +88,65 @@ pub struct JobSummary {
 
 /// How the recent runs of a batch job went.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RunResults {
     /// The last run that failed, unless a later one has succeeded.
     pub failed: Option<FailedRun>,
     /// When the last successful run ended.
     pub succeeded_at_ms: Option<u64>,
-    /// A run that takes unusually long, and keeps the next scheduled one from starting.
+    /// A run that takes unusually long.
     pub overdue_run: Option<u64>,
+    /// The first run that was dropped since the last success.
+    pub skipped: Option<SkippedRun>,
+    /// The job whose runs this one follows.
+    pub follows: Option<String>,
+    /// Whether that job is stopped or gone, so that this one gets no runs.
+    pub is_orphaned: bool,
+    /// The first jobs in `after`, and the latest times, oldest first. Only a job with a `schedule` has them.
+    pub after: Vec<String>,
+    pub recent: Vec<RunTime>,
+}
+
+/// A run that was due, and did not start or was replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedRun {
+    pub skipped_at_ms: u64,
+    /// As in `TEPUI_SCHEDULED_TIME`.
+    pub scheduled_time: Option<String>,
+    pub message: String,
+}
+
+/// A scheduled time, or the start of a run without one, with the state of its latest run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunTime {
+    pub at_ms: u64,
+    pub state: TimeState,
+}
+
+/// The state of a scheduled time. It is stored by position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TimeState {
+    /// The run waits for earlier runs of its job, and has no number yet.
+    Queued,
+    /// It waits for the jobs in `after`.
+    Waiting,
+    /// Its tasks run, or wait for resources.
+    Running,
+    Succeeded,
+    Failed,
+    Stopped,
+    Skipped,
+    /// A state of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl TimeState {
+    /// Returns whether the result is still to come.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Queued | Self::Waiting | Self::Running)
+    }
 }
 
 /// A run that has failed.
@@ -105,9 +157,17 @@ pub struct FailedRun {
     pub counts: Counts,
     /// Whether it never started, because a job in its `after` did not succeed.
     pub is_due_to_dependency: bool,
+    /// As in `TEPUI_SCHEDULED_TIME`.
+    pub scheduled_time: Option<String>,
 }
 
 impl JobSummary {
+    /// Returns whether a schedule or another job starts its runs.
+    pub fn is_recurring(&self) -> bool {
+        self.next_run_at_ms.is_some()
+            || self.results.as_ref().is_some_and(|results| results.follows.is_some())
+    }
+
     /// Returns why tasks wait, as a cause and as text.
     pub fn waiting(&self) -> Option<(WaitingCause, &str)> {
         let reason = self.waiting_reason.as_deref()?;
@@ -192,6 +252,9 @@ pub struct JobStatus {
     pub restart_failure: Option<String>,
     /// Recent runs, oldest first.
     pub runs: Vec<RunStatus>,
+    /// All times that the job remembers, including queued and skipped ones, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub times: Vec<RunTime>,
     /// Recently terminated tasks, oldest first, then active ones. Both are bounded.
     pub tasks: Vec<TaskSummary>,
     pub endpoints: Vec<Endpoint>,
@@ -222,6 +285,8 @@ pub struct UploadedFile {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RunStatus {
     pub run: u64,
+    /// The version of the job that it runs. Absent from a driver before 0.4.0.
+    pub version: Option<u64>,
     pub state: JobState,
     pub counts: Counts,
     /// Such as `3,7-9`; ends with `...` if truncated.

@@ -1,13 +1,16 @@
 """Services and batch jobs."""
 
+import datetime
 import json
+import time
+import uuid
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from . import _resource
 from ._transport import Transport
-from .errors import Conflict
+from .errors import Conflict, NotFound
 
 JOBS = "/tepui/v1/jobs"
 
@@ -46,7 +49,7 @@ class Job:
     """A handle of a job, from `Client.run` or `Client.job`.
 
     `run` is the batch run that it refers to, or `None` for the latest. `attached` says that `Client.run` found the job
-    instead of submitting it.
+    instead of submitting it. A handle from `trigger` refers to the latest run for its `scheduled_at_ms`.
     """
 
     def __init__(
@@ -58,6 +61,7 @@ class Job:
         version: int | None = None,
         attached: bool = False,
         warnings: Iterable[str] = (),
+        scheduled_at_ms: int | None = None,
     ) -> None:
         self.name = name
         self.role = role
@@ -65,6 +69,7 @@ class Job:
         self.version = version
         self.attached = attached
         self.warnings = list(warnings)
+        self.scheduled_at_ms = scheduled_at_ms
         self._transport = transport
         self._path = _resource.path_of(JOBS, name)
 
@@ -73,7 +78,7 @@ class Job:
 
     def status(self) -> JobStatus:
         """Returns the current status."""
-        return status_of(_resource.read(self._transport, self._path, {"role": self.role}), self.run)
+        return self._describe(_resource.read(self._transport, self._path, {"role": self.role}))
 
     def wait(self, timeout: float | None = None, *, until: Literal["stopped", "deleted"] | None = None) -> JobStatus:
         """Waits until a batch run has ended or a service is rolled out. A failure is returned, not raised.
@@ -81,6 +86,8 @@ class Job:
         Raises `WaitTimeout` after `timeout` seconds.
         """
         goal: dict[str, Any] = {"version": self.version} if self.run is None else {"run": self.run}
+        if self.scheduled_at_ms is not None:
+            goal = {"scheduled_at_ms": self.scheduled_at_ms}
         params = {"role": self.role, **({"until": until} if until else goal)}
         try:
             result = _resource.wait(self._transport, self._path, params, timeout)
@@ -90,7 +97,7 @@ class Job:
             # A batch job with a schedule also has no run when it is submitted.
             result = _resource.wait(self._transport, self._path, {"role": self.role}, timeout)
 
-        last = status_of(result["job"], self.run) if result["job"] else None
+        last = self._describe(result["job"]) if result["job"] else None
         return JobStatus(
             name=self.name,
             kind=last.kind if last else "",
@@ -116,6 +123,30 @@ class Job:
         change = _resource.change(self._transport, "POST", f"{self._path}/scale", {"role": self.role}, body)
         self.version = change["version"]
 
+    def trigger(
+        self,
+        at: str | datetime.date | None = None,
+        until: str | datetime.date | None = None,
+        *,
+        dependents: bool = True,
+        idempotency_key: str | uuid.UUID | None = None,
+    ) -> list["Job"]:
+        """Runs the current version of a batch job and its dependents. Returns a handle of each run.
+
+        `at` is a past time, or a date for all scheduled times of that day, and by default now. `until` makes it a
+        period. Without an offset, they are in the job's time zone.
+        """
+        times = {name: str(value) for name, value in (("at", at), ("until", until)) if value is not None}
+        body = json.dumps({**times, "dependents": dependents}).encode()
+        path = f"{self._path}/trigger"
+        result = _resource.change(self._transport, "POST", path, {"role": self.role}, body, key=idempotency_key)
+
+        role = result["role"]
+        return [
+            Job(self._transport, run["name"], role, version=run["version"], scheduled_at_ms=run["scheduled_at_ms"])
+            for run in result["runs"]
+        ]
+
     def stop(self, *, purge: bool = False) -> None:
         """Stops the job, and with `purge` deletes it. `wait(until=…)` waits for its tasks to end."""
         if purge:
@@ -123,7 +154,32 @@ class Job:
         else:
             _resource.change(self._transport, "POST", f"{self._path}/stop", {"role": self.role})
 
+    def _describe(self, job: dict[str, Any]) -> JobStatus:
+        if self.scheduled_at_ms is None:
+            return status_of(job, self.run)
+
+        state = next((listed["state"] for listed in job["times"] if listed["at_ms"] == self.scheduled_at_ms), None)
+        if state is None:
+            raise NotFound(f"job {self.name} no longer stores the result of this run", code="not_found")
+
+        # A time that is queued, or was stopped in the queue, may also have an earlier run.
+        runs = [run for run in job["runs"] if run["scheduled_at_ms"] == self.scheduled_at_ms]
+        if runs and (state not in ("queued", "stopped") or runs[-1]["state"] == state):
+            self.run = runs[-1]["run"]
+            return status_of(job, self.run)
+
+        summary = {**job, "state": "pending" if state == "queued" else state, "exit_code": None}
+        return replace(status_of(summary), raw=job)
+
     def _read(self, index: int, stderr: bool, tail: int | None, follow: bool) -> Iterator[str]:
+        # A triggered run has no number while it is queued.
+        while self.scheduled_at_ms is not None and self.run is None:
+            is_done = self.status().done
+            if self.run is None and (is_done or not follow):
+                return iter(())
+            if self.run is None:
+                time.sleep(_resource.FOLLOW_INTERVAL)
+
         params = {"role": self.role, "file": "stderr" if stderr else "stdout"}
         start = {"index": index, "run": self.run, **({"offset": 0} if tail is None else {"tail": tail})}
         return _resource.read_logs(self._transport, self._path, params, start, follow)

@@ -8,8 +8,8 @@ use tepui_proto::dns::service_name;
 use tepui_streaming::submit::job_text_of;
 
 use super::scope::JobHandle;
-use super::secrets;
 use super::submission::{self, JobOutcome};
+use super::{pipelines, secrets};
 use crate::drivers;
 use crate::error::Result;
 use crate::requester::Requester;
@@ -34,6 +34,9 @@ pub async fn change(
         }
         _ => submission::apply(&job, command, key).await?,
     };
+    if matches!(command, Command::Rerun { .. }) {
+        Box::pin(pipelines::report_rerun_version(&requester.notices, &job, applied)).await;
+    }
     Ok(JobOutcome { job, applied, attached: false, warnings: requester.notices.take() })
 }
 

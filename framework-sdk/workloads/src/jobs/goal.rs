@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tepui_jobs_core::{BlockedAction, JobState, JobStatus, TaskSummary, WaitingCause};
+use tepui_jobs_core::{BlockedAction, JobState, JobStatus, TaskSummary, TimeState, WaitingCause};
 use tepui_proto::legacy_text;
 
+use super::pipelines::advise_repeat;
 use super::scope::JobHandle;
 use crate::error::{Result, WorkloadError};
 
@@ -17,6 +18,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub enum WaitGoal {
     /// A batch run has finished.
     Run(u64),
+    /// The latest run for this scheduled time has finished.
+    Time(u64),
     /// All instances of a service are healthy in this version.
     Version(u64),
     /// The same, after a restart.
@@ -32,21 +35,32 @@ impl WaitGoal {
         let Some(status) = status else {
             return Some((matches!(self, Self::Stopped { .. }), "deleted".to_owned()));
         };
-        find_result(status, self).or_else(|| match status.summary.waiting() {
+        find_result(status, self.resolve(status)).or_else(|| match status.summary.waiting() {
             Some((WaitingCause::DriverEnded, reason)) => Some((false, reason.to_owned())),
             _ => None,
         })
     }
 
+    /// Returns the goal for the run of a scheduled time, while the job lists that run. Any other goal stays.
+    pub fn resolve(self, status: &JobStatus) -> Self {
+        let Self::Time(at_ms) = self else { return self };
+        if matches!(find_time_state(status, at_ms), Some(TimeState::Queued | TimeState::Stopped)) {
+            return self;
+        }
+
+        let run = status.runs.iter().rfind(|run| run.scheduled_at_ms == Some(at_ms));
+        run.map_or(self, |run| Self::Run(run.run))
+    }
+
     /// Returns the exit code of the run that is waited for.
     pub fn find_exit_code(self, status: &JobStatus) -> Option<u32> {
-        let Self::Run(number) = self else { return None };
+        let Self::Run(number) = self.resolve(status) else { return None };
         status.runs.iter().find(|run| run.run == number)?.exit_code
     }
 
     /// Describes the latest failed task of the run that is waited for. A task that never started has no logs.
     pub fn describe_failed_task(self, status: &JobStatus) -> Option<String> {
-        let Self::Run(number) = self else { return None };
+        let Self::Run(number) = self.resolve(status) else { return None };
         let prefix = format!("{}.{number}.", status.summary.name);
         let task = find_lasting_failure(&status.tasks, &prefix)?;
         Some(format!("{} {}: {}", task.task_id, task.state, task.message))
@@ -81,7 +95,7 @@ pub fn choose_goal(status: &JobStatus, run: Option<u64>, version: Option<u64>) -
 /// Returns whether the goal is a run that the job's schedule has yet to start.
 pub fn is_scheduled_later(status: &JobStatus, goal: WaitGoal) -> bool {
     let WaitGoal::Run(run) = goal else { return false };
-    status.summary.next_run_at_ms.is_some() && status.runs.iter().all(|known| known.run < run)
+    status.summary.is_recurring() && status.runs.iter().all(|known| known.run < run)
 }
 
 /// Returns why a rollout that has just begun cannot continue. The change is committed, so a failure here is no error.
@@ -106,6 +120,10 @@ fn find_lasting_failure<'a>(tasks: &'a [TaskSummary], prefix: &str) -> Option<&'
     newest_first.filter(|task| indexes.insert(task.index)).find(|task| is_failure(task))
 }
 
+fn find_time_state(status: &JobStatus, at_ms: u64) -> Option<TimeState> {
+    status.times.iter().find(|time| time.at_ms == at_ms).map(|time| time.state)
+}
+
 pub fn is_failure(task: &TaskSummary) -> bool {
     matches!(task.state.as_str(), "failed" | "lost")
 }
@@ -120,6 +138,14 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
         (WaitGoal::Stopped { purge: false }, JobState::Stopped) => return Some((true, "stopped".to_owned())),
         (WaitGoal::Stopped { .. }, JobState::Stopping | JobState::Stopped) => return None,
         (WaitGoal::Stopped { .. }, _) => "another command started it again".to_owned(),
+        (WaitGoal::Time(at_ms), _) => match find_time_state(status, at_ms) {
+            Some(state) if state.is_active() => return None,
+            Some(TimeState::Succeeded) => return Some((true, "succeeded".to_owned())),
+            Some(TimeState::Stopped) => "the run was stopped".to_owned(),
+            Some(TimeState::Skipped) => "the run was skipped".to_owned(),
+            Some(_) => "the run failed".to_owned(),
+            None => "it has no run for that time, or its result is no longer stored".to_owned(),
+        },
         (WaitGoal::Run(number), _) => {
             let Some(run) = status.runs.iter().find(|run| run.run == number) else {
                 return Some((false, format!("the result of run {number} is no longer stored")));
@@ -130,9 +156,14 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
             match run.state {
                 JobState::Succeeded => return Some((true, done)),
                 JobState::Failed if run.counts.failed > 0 => format!(
-                    "{done}; failed indexes: {}\nsee `tepui job logs {name} --index N`; run them again with `tepui job rerun {name}`",
-                    run.failed_indexes
+                    "{done}; failed indexes: {}\nsee `tepui job logs {name} --index N`; {}",
+                    run.failed_indexes,
+                    advise_repeat(status, run)
                 ),
+                // The last event is about a later run.
+                _ if status.runs.last().is_some_and(|last| last.run != number) => {
+                    format!("{done}; see `tepui job status {name}`")
+                }
                 _ => format!("{done}; {last_event}"),
             }
         }

@@ -38,12 +38,16 @@ pub(super) async fn check(requester: &Requester, job: &JobHandle, file: &JobFile
     Ok(())
 }
 
-/// Refuses the restart or the rollback of a service with a secret that has been deleted.
+/// Refuses the restart, the rollback or the trigger of a job with a secret that has been deleted.
 pub(super) async fn check_stored(requester: &Requester, job: &JobHandle, command: &Command) -> Result<()> {
     let Some(status) = job.find_status(Some(0)).await? else { return Ok(()) };
     let is_rollback = matches!(command, Command::Rollback { .. });
     let wanted = if is_rollback { &status.rollback_secrets } else { &status.secrets };
-    let action = if is_rollback { "rolled back" } else { "restarted" };
+    let action = match command {
+        Command::Rollback { .. } => "rolled back",
+        Command::Trigger { .. } => "triggered",
+        _ => "restarted",
+    };
     if wanted.is_empty() {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_std_ext::clock::unix_time_ms;
 
 use super::scope::{JobHandle, JobScope, UNEXPECTED_RESPONSE, describe_missing};
-use super::{secrets, support, uploads};
+use super::{pipelines, secrets, support, uploads};
 use crate::error::{Context, ErrorKind, Result, WorkloadError};
 use crate::fit;
 use crate::requester::Notices;
@@ -153,6 +153,7 @@ async fn check(
         scope.requester.notices.warn(&warning);
     }
 
+    Box::pin(pipelines::warn_if_run_once(&scope.requester.notices, job, &file.spec)).await;
     secrets::check(&scope.requester, job, file).await?;
     Box::pin(support::check(scope, job, &file.spec)).await
 }

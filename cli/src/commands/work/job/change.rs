@@ -168,7 +168,7 @@ impl ChangeArgs {
     }
 }
 
-fn generate_key() -> String {
+pub(super) fn generate_key() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }
 

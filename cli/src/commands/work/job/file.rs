@@ -82,6 +82,10 @@ pub(super) fn import(path: &Path, format: Format) -> anyhow::Result<()> {
 }
 
 pub(super) fn describe_schedule(spec: &JobSpec) -> String {
+    if let Some(followed) = spec.followed_job() {
+        return format!("next runs: after each run of {followed}\n");
+    }
+
     let runs = list_next_runs(spec);
     if runs.is_empty() {
         return String::new();

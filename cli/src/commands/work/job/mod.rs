@@ -9,6 +9,7 @@ mod log_merger;
 mod logs;
 mod status;
 mod stream;
+mod trigger;
 mod wait;
 
 use std::path::PathBuf;
@@ -106,7 +107,9 @@ enum JobCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Run the unsuccessful indexes of a batch job's latest run again.
+    /// Run the current version of a batch job and its dependents, now or for past times.
+    Trigger(trigger::JobTriggerArgs),
+    /// Run the unsuccessful indexes of a batch job's latest run again, with the version that the run began with.
     Rerun {
         /// Job name.
         name: String,
@@ -188,6 +191,7 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         }
         JobCommand::Rollback { name, args } => args.change(&name.clone(), Command::Rollback { name }).await,
         JobCommand::Restart { name, args } => args.change(&name.clone(), Command::Restart { name }).await,
+        JobCommand::Trigger(args) => Box::pin(trigger::run(args)).await,
         JobCommand::Rerun { name, index, args } => {
             args.change(
                 &name.clone(),

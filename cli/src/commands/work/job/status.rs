@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::json;
 use tepui_jobs_core::schedule::format_utc;
-use tepui_jobs_core::{JobState, JobStatus, JobSummary};
+use tepui_jobs_core::{JobState, JobStatus, JobSummary, TimeState};
 use tepui_std_ext::duration::format_duration_ms;
+use tepui_std_ext::text::format_count;
 use tepui_workloads::jobs::{self, JobScope, list_page};
 use tepui_workloads::streams;
 
@@ -101,10 +102,11 @@ async fn list(scope: &JobScope, format: Format) -> anyhow::Result<String> {
                 jobs.push(json!(ListedJob { job: &job, role: driver.role() }));
 
                 let tasks = format_tasks(&job);
+                let schedule = describe_schedule(&job);
                 let details = job
                     .waiting_reason
                     .map(|own| reasons.remove(&job.name).unwrap_or(own))
-                    .or(job.next_run_at_ms.map(|ms| format!("next run {}", format_utc(ms))))
+                    .or(schedule)
                     .or(job.signal.map(|signal| format!("signal {signal}")))
                     .or(job.exit_code.filter(|code| *code != 0).map(|code| format!("exit code {code}")));
                 table.row([
@@ -174,6 +176,20 @@ pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &Driver
     })
 }
 
+fn describe_next_run(job: &JobSummary) -> Option<String> {
+    let followed = job.results.as_ref().and_then(|results| results.follows.as_ref());
+    job.next_run_at_ms.map(format_utc).or(followed.map(|name| format!("after {name}")))
+}
+
+/// The state of a scheduled job does not show a failure, so its details do.
+fn describe_schedule(job: &JobSummary) -> Option<String> {
+    let next = describe_next_run(job)?;
+    Some(match job.results.as_ref().and_then(|results| results.failed.as_ref()) {
+        Some(failed) => format!("run {} FAILED; next run {next}", failed.run),
+        None => format!("next run {next}"),
+    })
+}
+
 fn format_state(state: JobState) -> String {
     format!("{state:?}").to_uppercase()
 }
@@ -196,6 +212,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
     };
     let blocked = job.blocked.iter().find(|blocked| !is_shown(&blocked.reason));
     let after_end = |ms| format!("{} after its end", format_duration_ms(ms));
+    let queued = status.times.iter().filter(|time| time.state == TimeState::Queued).count();
     let fields = [
         ("job", Some(format!("{} ({}, version {}, role {role})", job.name, job.kind, job.version))),
         ("state", Some(format_state(job.state))),
@@ -214,11 +231,15 @@ fn format_status(status: &JobStatus, role: &str) -> String {
         ("blocked", blocked.map(|blocked| blocked.reason.clone())),
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
         ("uploads", jobs::format_uploads(status.uploads.iter())),
-        ("next run", job.next_run_at_ms.map(format_utc)),
+        ("next run", describe_next_run(job)),
+        ("queued", (queued > 0).then(|| format_count(queued, "run"))),
         ("expires", job.expires_at_ms.map(format_utc).or(job.expire_after_ms.map(after_end))),
     ];
 
-    let mut runs = Table::new(["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES"], "");
+    let mut runs = Table::new(
+        ["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES", "VERSION", "SCHEDULED"],
+        "",
+    );
     for run in &status.runs {
         let duration = run.finished_at_ms.map(|ms| format_duration_ms(ms.saturating_sub(run.started_at_ms)));
         let succeeded = format!("{}/{}", run.counts.succeeded, run.counts.desired);
@@ -229,6 +250,8 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             duration.unwrap_or_default(),
             succeeded,
             run.failed_indexes.clone(),
+            run.version.map(|version| version.to_string()).unwrap_or_default(),
+            run.scheduled_at_ms.map(format_utc).unwrap_or_default(),
         ]);
     }
 

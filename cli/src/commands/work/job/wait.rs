@@ -40,6 +40,8 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
             return Ok(WaitOutcome { succeeded, message, status: None });
         };
 
+        let goal = goal.resolve(&status);
+
         // Failures at the first poll may precede this command, so they are shown only if it fails.
         let earlier: &BTreeSet<String> = earlier.get_or_insert_with(|| {
             status.tasks.iter().filter(|task| is_failure(task)).map(|task| task.task_id.clone()).collect()
@@ -48,7 +50,7 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
             let is_relevant = match goal {
                 WaitGoal::Run(run) => task.task_id.starts_with(&format!("{}.{run}.", job.name)),
                 WaitGoal::Version(version) | WaitGoal::Restart(version) => task.version == version,
-                WaitGoal::Stopped { .. } => false,
+                WaitGoal::Time(_) | WaitGoal::Stopped { .. } => false,
             };
             let is_replaced = || {
                 status.tasks[position + 1..]
@@ -92,6 +94,7 @@ fn format_progress(status: &JobStatus, goal: WaitGoal) -> String {
             (updated, format!("updated, {healthy} healthy in all"))
         }
         WaitGoal::Version(_) | WaitGoal::Restart(_) => (updated, "healthy".to_owned()),
+        WaitGoal::Time(_) => return "waiting for an earlier run".to_owned(),
         WaitGoal::Stopped { .. } => return format!("{active} still running"),
     };
 

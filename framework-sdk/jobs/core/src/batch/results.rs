@@ -1,6 +1,6 @@
 //! Results of a batch job's recent runs, which the state of a scheduled job does not show.
 
-use tepui_jobs_status::{FailedRun, JobState, RunResults};
+use tepui_jobs_status::{FailedRun, JobState, RunResults, SkippedRun};
 
 use crate::schedule::OverlapPolicy;
 use crate::storage::job::StoredJob;
@@ -9,6 +9,11 @@ use crate::storage::records::{RunProgress, RunRecord};
 /// A run is overdue once it has taken this many times as long as any recent success.
 const OVERDUE_FACTOR: u64 = 2;
 const MIN_OVERDUE_MS: u64 = 60_000;
+/// The same for a run that holds up no other.
+const MIN_HUNG_MS: u64 = 3_600_000;
+/// These bound the job list, which the leader polls.
+const MAX_RECENT_TIMES: usize = 14;
+const MAX_LISTED_DEPENDENCIES: usize = 4;
 
 pub(crate) fn summarize_results(job: &StoredJob, now_ms: u64) -> Option<RunResults> {
     if job.is_service() || job.record.stopped {
@@ -22,27 +27,52 @@ pub(crate) fn summarize_results(job: &StoredJob, now_ms: u64) -> Option<RunResul
         finished_at_ms: run.status.finished_at_ms.unwrap_or_default(),
         counts: run.status.counts,
         is_due_to_dependency: !run.released,
+        scheduled_time: run.status.scheduled_at_ms.map(|time_ms| job.format_time(time_ms)),
+    });
+    let skipped = job.times.skip.as_ref().map(|skip| SkippedRun {
+        skipped_at_ms: skip.at_ms,
+        scheduled_time: skip.scheduled_at_ms.map(|time_ms| job.format_time(time_ms)),
+        message: skip.message.clone(),
     });
 
-    Some(RunResults {
+    let mut results = RunResults {
         failed,
-        succeeded_at_ms: successes(job).last().and_then(|run| run.finished_at_ms),
+        succeeded_at_ms: successes(job)
+            .last()
+            .and_then(|run| run.finished_at_ms)
+            .or(job.times.succeeded_at_ms),
         overdue_run: find_overdue_run(job, now_ms),
-    })
+        skipped,
+        follows: job.followed_job().map(str::to_owned),
+        is_orphaned: job.followed_job().is_some() && job.is_orphaned,
+        ..RunResults::default()
+    };
+    if job.spec().schedule.is_some() {
+        results.after = job.spec().after.iter().take(MAX_LISTED_DEPENDENCIES).cloned().collect();
+        results.recent = job.list_times(MAX_RECENT_TIMES);
+    }
+    Some(results)
 }
 
 fn find_overdue_run(job: &StoredJob, now_ms: u64) -> Option<u64> {
-    let schedule = job.spec().schedule.as_ref()?;
-    if !matches!(schedule.overlap, OverlapPolicy::Skip | OverlapPolicy::Queue) {
+    let overlap = job.spec().schedule.as_ref()?.overlap;
+    let run = &job.active_runs().next()?.status;
+
+    let measure = |run: &RunProgress| run.finished_at_ms.unwrap_or(now_ms).saturating_sub(run.started_at_ms);
+    let longest_ms = successes(job).map(measure).max();
+    if measure(run) <= longest_ms.unwrap_or(0).saturating_mul(OVERDUE_FACTOR).max(MIN_OVERDUE_MS) {
         return None;
     }
 
-    let measure = |run: &RunProgress| run.finished_at_ms.unwrap_or(now_ms).saturating_sub(run.started_at_ms);
-    let longest_ms = successes(job).map(measure).max().unwrap_or(0);
-
-    let run = &job.active_runs().next()?.status;
-    let is_slow = measure(run) > longest_ms.saturating_mul(OVERDUE_FACTOR).max(MIN_OVERDUE_MS);
-    (is_slow && schedule.next_after(run.started_at_ms)? <= now_ms).then_some(run.run)
+    let holds_up_next = match job.effective_schedule() {
+        Some(schedule) if matches!(overlap, OverlapPolicy::Skip | OverlapPolicy::Queue) => {
+            schedule.next_after(run.started_at_ms).is_some_and(|next_ms| next_ms <= now_ms)
+        }
+        Some(_) => job.record.queued,
+        None => !job.times.queue.is_empty(),
+    };
+    let is_hung = longest_ms.is_some() && measure(run) > MIN_HUNG_MS;
+    (holds_up_next || is_hung).then_some(run.run)
 }
 
 fn finished_runs(job: &StoredJob) -> impl DoubleEndedIterator<Item = &RunRecord> {

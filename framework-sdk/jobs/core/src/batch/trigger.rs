@@ -14,16 +14,17 @@ use crate::job::WaitingReason;
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::storage::gaps::ScheduleGaps;
 use crate::storage::job::StoredJob;
-use crate::storage::records::RecordId;
+use crate::storage::records::{RecordId, RunRecord};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::RETRY_INTERVAL_MS;
 
 /// A run that is later than this was missed. An election or a restart of the driver takes less.
 const MISSED_AFTER_MS: u64 = 10_000;
-const MAX_ACTIVE_RUNS: usize = MAX_RUNS / 2;
+pub(crate) const MAX_ACTIVE_RUNS: usize = MAX_RUNS / 2;
 /// The clocks of hosts may differ by this much. A schedule waits for so long without a report.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-const RESTORE_REASON: &str = "the masters were restored from a backup, and this work may be done already";
+pub(crate) const RESTORE_REASON: &str =
+    "the masters were restored from a backup, and this work may be done already";
 
 #[derive(Default)]
 pub(crate) struct Trigger {
@@ -106,8 +107,7 @@ impl Trigger {
         }
 
         if let Some(due_ms) = self.next_run_at_ms.filter(|due_ms| *due_ms <= context.restored_at_ms) {
-            let runs = describe_runs(&schedule, due_ms, context.restored_at_ms);
-            job.log(context.now_ms, &format!("skipped the {runs}: {RESTORE_REASON}"));
+            note_skip(job, context.now_ms, &schedule, due_ms, context.restored_at_ms, RESTORE_REASON);
         }
         job.edit().queued = false;
         self.schedule_after(job, context.restored_at_ms);
@@ -247,14 +247,13 @@ impl Trigger {
                 (latest_ms - 1, "a later run is due")
             }
             (_, MissedPolicy::Skip) if is_missed => (due_ms, "missed during an outage"),
-            _ if schedule.overlap == OverlapPolicy::Skip && !catches_up && job.active_runs().count() > 0 => {
+            _ if schedule.overlap == OverlapPolicy::Skip && !catches_up && has_scheduled_run(job) => {
                 (latest_ms, "an earlier run is in progress")
             }
             _ => return self.start_due_run(job, runs, context, schedule.overlap, due_ms, catches_up),
         };
 
-        let runs = describe_runs(schedule, due_ms, until_ms);
-        job.log(now_ms, &format!("skipped the {runs}: {reason}"));
+        note_skip(job, now_ms, schedule, due_ms, until_ms, reason);
         if is_missed || latest_ms > due_ms {
             self.skip_until(job, until_ms);
         } else {
@@ -273,7 +272,8 @@ impl Trigger {
         due_ms: u64,
         catches_up: bool,
     ) -> bool {
-        if overlap == OverlapPolicy::Replace && !catches_up {
+        if overlap == OverlapPolicy::Replace && !catches_up && has_scheduled_run(job) {
+            note_replacement(job, context.now_ms);
             job.cancel_runs(context);
             runs.finish(job, context.now_ms);
         }
@@ -283,7 +283,7 @@ impl Trigger {
             return false;
         }
 
-        // This happens only after a reset.
+        // This happens only after a reset or a trigger.
         let earlier = job.record.runs.iter().find(|run| run.status.scheduled_at_ms == Some(due_ms));
         if let Some(earlier) = earlier.map(|run| run.status.run) {
             job.log(
@@ -305,6 +305,30 @@ fn explain_days(job: &mut StoredJob, now_ms: u64) {
     {
         job.log(now_ms, explanation);
     }
+}
+
+/// Returns whether `overlap` applies. A due run waits for a triggered one, so that a backfill costs no scheduled run.
+fn has_scheduled_run(job: &StoredJob) -> bool {
+    job.active_runs().any(|run| !job.times.is_triggered(run))
+}
+
+fn note_replacement(job: &mut StoredJob, now_ms: u64) {
+    let Some(time_ms) = job.active_runs().find(|run| !run.canceled).map(RunRecord::time_ms) else { return };
+    let message = format!("stopped the run of {}: the next one replaces it", job.format_time(time_ms));
+    job.note_skip(now_ms, &[time_ms], message);
+}
+
+fn note_skip(
+    job: &mut StoredJob,
+    now_ms: u64,
+    schedule: &Schedule,
+    due_ms: u64,
+    until_ms: u64,
+    reason: &str,
+) {
+    let times: Vec<u64> = schedule.iter_between(due_ms, until_ms).take(MAX_RUNS).collect();
+    let runs = describe_runs(schedule, due_ms, until_ms);
+    job.note_skip(now_ms, &times, format!("skipped the {runs}: {reason}"));
 }
 
 fn describe_runs(schedule: &Schedule, due_ms: u64, until_ms: u64) -> String {

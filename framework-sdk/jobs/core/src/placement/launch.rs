@@ -34,6 +34,7 @@ impl Job {
         // A service has no runs, and uses its version in their place.
         let run = status.map_or(version, |status| status.run);
         let scheduled_at_ms = status.and_then(|status| status.scheduled_at_ms);
+        let scheduled_time = scheduled_at_ms.map(|time_ms| self.stored.format_time(time_ms));
         let count = status.map_or(self.stored.record.count, |status| status.counts.desired);
 
         let indexed = self.assign_indexes(run, assignments);
@@ -72,7 +73,7 @@ impl Job {
                 index,
                 attempt: u32::from(failures) + 1,
                 count,
-                scheduled_at_ms,
+                scheduled_time: scheduled_time.as_deref(),
                 ports: &task.ports,
                 gang_hosts: &gang_hosts,
                 resources: resources.to_proto(),

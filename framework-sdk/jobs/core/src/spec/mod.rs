@@ -306,6 +306,11 @@ impl JobSpec {
         Self { name: name.to_owned(), kind, task, ..Default::default() }
     }
 
+    /// Returns the job for each of whose runs this one has a run.
+    pub fn followed_job(&self) -> Option<&str> {
+        if self.schedule.as_ref()?.follows() { self.after.first().map(String::as_str) } else { None }
+    }
+
     /// Returns whether the masters may evict the job's tasks. By default, they may if the tasks can be retried.
     pub fn is_preemptible(&self) -> bool {
         self.kind == JobKind::Batch && self.preemptible.unwrap_or(self.retries > 0)

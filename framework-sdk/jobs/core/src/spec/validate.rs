@@ -146,6 +146,11 @@ impl Validator {
             "expire_after",
             "a job with a `schedule` never ends; remove one of the two",
         );
+        self.require(
+            !job.after.is_empty() || job.schedule.as_ref().is_none_or(|schedule| !schedule.follows()),
+            "schedule",
+            "\"@after\" follows the first job in `after`; name one there",
+        );
         self.0.extend(job.schedule.as_ref().and_then(|schedule| schedule.validate().err()));
     }
 

@@ -12,6 +12,7 @@ use crate::storage::records::{
     JobRecord, PINS_PER_PAGE, PinRecord, RecordId, RunRecord, StopCause, StoredTask, TASKS_PER_PAGE,
     TaskRecord, push_bounded,
 };
+use crate::storage::times::TimesRecord;
 use crate::tasks::{Task, format_task_id};
 
 pub(crate) const MAX_MESSAGE_BYTES: usize = 400;
@@ -21,6 +22,7 @@ const MAX_EVENTS: usize = 12;
 pub(crate) struct StoredJob {
     pub(crate) name: JobName,
     pub(crate) record: JobRecord,
+    pub(crate) times: TimesRecord,
     /// Every version that a record refers to. Boxed, because a map node has room for eleven.
     pub(crate) specs: BTreeMap<u64, Box<JobSpec>>,
     /// By launch number.
@@ -35,6 +37,8 @@ pub(crate) struct StoredJob {
     pub(crate) endpoints_changed: bool,
     /// Offers that were declined may now fit.
     pub(crate) renews_offers: bool,
+    /// The job that this one follows is stopped or gone.
+    pub(crate) is_orphaned: bool,
 }
 
 impl StoredJob {

@@ -7,3 +7,4 @@ pub(crate) mod job;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod store;
+pub(crate) mod times;

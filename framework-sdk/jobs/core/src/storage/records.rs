@@ -22,6 +22,7 @@ const GAPS_PREFIX: &str = "gaps.";
 const GATE_PREFIX: &str = "gate.";
 const REPAIR_PREFIX: &str = "repair.";
 const RESERVATION_PREFIX: &str = "reservation.";
+const TIMES_PREFIX: &str = "times.";
 const TRANSFERS_PREFIX: &str = "transfers.";
 pub(crate) const ABANDONED_KEY: &str = "abandoned.volumes";
 pub(crate) const SCHEDULER_KEY: &str = "job.scheduler";
@@ -67,6 +68,7 @@ pub(crate) enum RecordId {
     Exits,
     Gaps,
     State,
+    Times,
     Restart,
     Repair,
     Indexes { run: u64, page: u32 },
@@ -84,6 +86,7 @@ impl RecordId {
             Self::Exits => format!("{EXITS_PREFIX}{job}"),
             Self::Gaps => format!("{GAPS_PREFIX}{job}"),
             Self::State => format!("{RECORD_PREFIX}{job}.state"),
+            Self::Times => format!("{TIMES_PREFIX}{job}"),
             Self::Restart => format!("{RESTART_PREFIX}{job}"),
             Self::Repair => format!("{REPAIR_PREFIX}{job}"),
             Self::Indexes { run, page } => format!("{RECORD_PREFIX}{job}.indexes.{run}.{page}"),
@@ -101,6 +104,7 @@ impl RecordId {
             (GATE_PREFIX, Self::Gate),
             (RESTART_PREFIX, Self::Restart),
             (REPAIR_PREFIX, Self::Repair),
+            (TIMES_PREFIX, Self::Times),
             (TRANSFERS_PREFIX, Self::Transfers),
         ] {
             if let Some(job) = key.strip_prefix(prefix) {

@@ -12,6 +12,7 @@ use crate::batch::{BatchRuns, Trigger};
 use crate::context::{Context, JobName};
 use crate::indexes::IndexTable;
 use crate::job::Job;
+use crate::pipeline::queue;
 use crate::placement::{AbandonedVolumes, Owner, adopt_pins};
 use crate::service::StartGate;
 use crate::spec::JobSpec;
@@ -67,6 +68,7 @@ pub(crate) fn load_jobs(
         if job.stored.specs.contains_key(&job.stored.record.version) {
             job.trigger.resume(&mut job.stored, context.now_ms);
             job.trigger.skip_restored_runs(&mut job.stored, context);
+            queue::recover(&mut job.stored, context);
             adopt_pins(&mut job.stored);
             jobs.insert(name, job);
         } else {
@@ -75,6 +77,7 @@ pub(crate) fn load_jobs(
                 RecordId::Gate,
                 RecordId::Exits,
                 RecordId::Gaps,
+                RecordId::Times,
                 RecordId::Restart,
                 RecordId::Repair,
                 RecordId::Transfers,
@@ -110,6 +113,7 @@ impl JobLoader {
             RecordId::Transfers => self.job.transfers = decode(value)?,
             RecordId::Exits => self.job.exits = decode(value)?,
             RecordId::Gaps => self.job.trigger = Trigger::recover(decode(value)?),
+            RecordId::Times => self.job.stored.times = decode(value)?,
             RecordId::Gate => self.job.service.gate = StartGate::Closed,
             RecordId::Repair => self.job.service.vacancies.recover_repair(),
             RecordId::Restart => self.job.stored.restart_through = Some(decode(value)?),

@@ -1,5 +1,7 @@
 //! Tests of batch runs, the queue and schedules.
 
+mod pipelines;
+
 use super::*;
 use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
 use crate::spec::Constraint;

@@ -38,7 +38,7 @@ impl JobClient {
         request: &call::SendRequest,
     ) -> Result<Offline, JobClientError> {
         // Its client acts on the response, so only the driver may give it.
-        if matches!(body.command, Command::Transfer { .. }) {
+        if matches!(body.command, Command::Transfer { .. } | Command::Trigger { .. }) {
             return Ok(Offline::Unsupported);
         }
 

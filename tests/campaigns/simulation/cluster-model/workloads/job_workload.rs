@@ -13,6 +13,7 @@ use tepui_jobs_core::{
 use tepui_proto::task_setup::is_check_passing;
 use tepui_proto::{discovery, v1};
 
+use super::job_pipeline::{self, backfill, has_dependent, is_backfilled};
 use super::job_scenario::{BAD_VERSION, Defect, GOOD_VERSION, Scenario, parse_instance_id};
 use super::tasks::env_var;
 use crate::checks::repeats::RepeatChecker;
@@ -65,7 +66,8 @@ pub(crate) struct JobWorkload {
     recorded: BTreeMap<IndexId, u64>,
     /// Tasks that were reported lost, whose late success the scheduler may discard.
     reported_lost: BTreeSet<String>,
-    runs_by_time: BTreeMap<String, String>,
+    /// The task of each job and scheduled time.
+    pub(super) tasks_by_time: BTreeMap<(String, String), String>,
 }
 
 fn split_task_id(id: Option<&v1::TaskId>) -> (IndexId, u64) {
@@ -162,7 +164,7 @@ fn list_held_drains(status: &JobStatus) -> impl Iterator<Item = &str> {
 
 impl JobWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        use ScriptStep::{AwaitFaultsEnd, AwaitPurge, AwaitResult, Send};
+        use ScriptStep::{Await, AwaitFaultsEnd, AwaitPurge, AwaitResult, Send};
         let scenario = Scenario::new(seed);
         let schedule = Schedule {
             overlap: [
@@ -199,6 +201,11 @@ impl JobWorkload {
             (gang("gang-a"), vec![AwaitResult]),
             (gang("gang-b"), vec![AwaitResult]),
             (JobSpec { schedule: Some(schedule), ..batch("cron", 1, 0, "run 3000 0") }, vec![AwaitFaultsEnd]),
+            (
+                job_pipeline::head(),
+                vec![Await(has_dependent), Send(backfill()), Await(is_backfilled), AwaitFaultsEnd],
+            ),
+            (job_pipeline::tail(), vec![Await(is_backfilled), AwaitFaultsEnd]),
         ];
         let users = scripts.map(|(spec, steps)| {
             let purge = Send(Command::Stop { name: spec.name.clone(), purge: true });
@@ -553,15 +560,7 @@ impl World {
             self.report.count("attempt retried");
         }
         self.workload.repeats.check_start(&index, id)?;
-
-        let time = env_var(task, "TEPUI_SCHEDULED_TIME");
-        if !time.is_empty() {
-            self.report.count("scheduled run");
-            if let Some(other) = self.workload.runs_by_time.insert(time.clone(), index.clone()) {
-                return Err(format!("{other} and {index} both ran for {time}"));
-            }
-        }
-        Ok(())
+        self.check_scheduled_start(task, id)
     }
 
     pub(crate) fn run_health_check(&mut self, agent: usize, probe: &agent_core::Probe) {

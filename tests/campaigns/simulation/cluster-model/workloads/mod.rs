@@ -6,6 +6,7 @@ pub(super) mod executors;
 pub(super) mod frameworks;
 mod job_availability;
 pub(super) mod job_driver;
+mod job_pipeline;
 mod job_scenario;
 pub(super) mod job_workload;
 pub(super) mod maintenance;

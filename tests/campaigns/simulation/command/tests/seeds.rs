@@ -119,7 +119,14 @@ fn jobs_survive_every_seed() {
     }
 
     let faults = ["leader killed", "host of an agent lost", "driver paused", "job driver killed at a commit"];
-    let steps = ["rollout resumed", "attempt retried", "scheduled run", "prepared launch"];
+    let steps = [
+        "rollout resumed",
+        "attempt retried",
+        "scheduled run",
+        "followed run",
+        "backfilled run",
+        "prepared launch",
+    ];
     for name in faults.into_iter().chain(steps) {
         assert!(counts.contains_key(name), "'{name}' never happened");
     }

@@ -1,0 +1,82 @@
+//! Pipelines of batch jobs: the trigger, and advice where a job would not run as its user expects.
+
+use std::time::Duration;
+
+use tepui_jobs_core::schedule::{FOLLOW_CRON, format_utc};
+use tepui_jobs_core::spec::{JobKind, JobSpec};
+use tepui_jobs_core::{Applied, Command, JobStatus, Response, RunStatus, TriggerRequest, TriggeredJob};
+use tokio::time::timeout;
+
+use super::scope::{JobHandle, UNEXPECTED_RESPONSE, describe_missing};
+use super::secrets;
+use crate::error::{ErrorKind, Result, WorkloadError};
+use crate::requester::{Notices, Requester};
+
+/// Advice must not hold up a change for long.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Queues runs of a job's current version. A repetition with the same `key` queues no more.
+pub async fn trigger(
+    requester: &Requester,
+    job: &JobHandle,
+    request: TriggerRequest,
+    key: &str,
+) -> Result<Vec<TriggeredJob>> {
+    let command = Command::Trigger { name: job.name.clone(), request };
+    Box::pin(secrets::check_stored(requester, job, &command)).await?;
+
+    match Box::pin(job.driver.send_once(key, &command)).await? {
+        Some(Response::Triggered(jobs)) => Ok(jobs),
+        Some(_) => Err(WorkloadError::new(ErrorKind::Other, UNEXPECTED_RESPONSE)),
+        None => Err(describe_missing(&job.name)),
+    }
+}
+
+/// Warns of a batch job without a schedule whose dependency runs again and again.
+pub(super) async fn warn_if_run_once(notices: &Notices, job: &JobHandle, spec: &JobSpec) {
+    if spec.kind != JobKind::Batch || spec.schedule.is_some() {
+        return;
+    }
+
+    for name in &spec.after {
+        let dependency = JobHandle { driver: job.driver.clone(), name: name.clone() };
+        // The submission reports a driver that does not respond.
+        let Ok(Ok(status)) = timeout(LOOKUP_TIMEOUT, dependency.find_status(Some(0))).await else { return };
+        if status.is_some_and(|status| status.summary.is_recurring()) {
+            return notices.warn(&format!(
+                "job {} runs only once, although job {name} has a schedule; \
+                 to follow every run of the first job in `after`, set schedule = \"{FOLLOW_CRON}\"",
+                job.name
+            ));
+        }
+    }
+}
+
+/// Says which version a rerun uses. The change is committed, so a failure here is no error.
+pub(super) async fn report_rerun_version(notices: &Notices, job: &JobHandle, applied: Applied) {
+    let Ok(Ok(Some(status))) = timeout(LOOKUP_TIMEOUT, job.find_status(Some(0))).await else { return };
+    let Some(run) = status.runs.iter().find(|run| Some(run.run) == applied.run) else { return };
+
+    let subject = format!("job {}: run {}", job.name, run.run);
+    match run.version {
+        Some(version) if version == status.summary.version => {
+            notices.inform(&format!("{subject} uses version {version}, the current one"));
+        }
+        Some(version) => {
+            notices.warn(&format!("{subject} keeps version {version}; {}", advise_repeat(&status, run)));
+        }
+        None => notices.inform(&format!("{subject} keeps the version that it began with")),
+    }
+}
+
+/// Says how to repeat the failed indexes of a run. A rerun suits only the latest run, and ignores a newer version.
+pub(super) fn advise_repeat(status: &JobStatus, run: &RunStatus) -> String {
+    let name = &status.summary.name;
+    let current = status.summary.version;
+    if run.scheduled_at_ms.is_none() && run.version.is_none_or(|version| version == current) {
+        return format!("run them again with `tepui job rerun {name}`");
+    }
+
+    let at = run.scheduled_at_ms.map(|at_ms| format!(" --at {}", format_utc(at_ms))).unwrap_or_default();
+    format!("run the current version with `tepui job trigger {name}{at}`")
+}
