@@ -235,11 +235,11 @@ groups:
           summary: "A master holds writes that the others have lost"
           runbook: docs/operations/troubleshooting.md#the-masters-logs-have-forked
       - alert: TepuiJobFailed
-        expr: max without (instance) (tepui_master_problems{kind=~"job_failed|job_overdue"}) > 0
+        expr: max without (instance) (tepui_master_problems{kind=~"job_failed|job_overdue|job_skipped"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "A run of a batch job has failed or is overdue"
+          summary: "A run of a batch job has failed, is overdue or was skipped"
           runbook: docs/operations/troubleshooting.md#a-batch-run-has-failed-or-is-overdue
       - alert: TepuiOtherProblem
         expr: >-

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tepui_jobs_status::{Counts, JobState};
+use tepui_jobs_status::{Counts, JobState, RunTime};
 use tepui_proto::stream_status::{RecordSample, StallCause};
 
 use crate::{Quantities, Verbatim};
@@ -61,6 +61,11 @@ pub struct JobRow {
     pub counts: Counts,
     pub waiting_reason: Option<String>,
     pub next_run_at_ms: Option<u64>,
+    /// The first jobs in `after`, and the latest times, of a job with a schedule.
+    pub after: Vec<String>,
+    pub recent_runs: Vec<RunTime>,
+    /// The last of those times, or 0.
+    pub last_run_at_ms: u64,
 }
 
 #[derive(Serialize)]

@@ -163,6 +163,7 @@ export interface JobCounts {
 export interface Job {
   name: string; driver: string; role: string; owner?: string; kind: string; version: number; state: string;
   counts: JobCounts; waiting_reason?: string; next_run_at_ms?: number;
+  after?: string[]; recent_runs?: { at_ms: number; state: string }[];
 }
 
 /** `job?parent=DRIVER&id=`. The lists are absent, and `error` says why, if the driver does not respond. */
@@ -170,7 +171,7 @@ export interface JobDetail extends Job, Detail {
   framework_id: string; failed_version?: number; error?: string;
   runs?: {
     run: number; state: string; counts: JobCounts; failed_indexes: string; started_at_ms: number;
-    finished_at_ms?: number;
+    finished_at_ms?: number; scheduled_at_ms?: number; version?: number;
   }[];
   tasks?: {
     task_id: string; index: number; attempt: number; version: number; agent_id: string; host: string; state: string;

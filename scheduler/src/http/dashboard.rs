@@ -44,6 +44,7 @@ const MODULES: &[(&str, &str)] = embed_modules![
     "pages/queue",
     "pages/roles",
     "pages/rows",
+    "pages/runs",
     "pages/streams",
     "pages/tasks",
 ];

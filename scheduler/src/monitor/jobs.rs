@@ -71,8 +71,12 @@ pub(super) fn role_of(driver: &DriverRecord) -> &str {
 }
 
 pub(super) fn status_command(driver: &DriverRecord, job: &str) -> String {
+    job_command("status", driver, job)
+}
+
+pub(super) fn job_command(verb: &str, driver: &DriverRecord, job: &str) -> String {
     let owner = driver.principal().map(|owner| format!(" --owner {}", quote(owner))).unwrap_or_default();
-    format!("tepui job status {} --role {}{owner}", quote(job), quote(role_of(driver)))
+    format!("tepui job {verb} {} --role {}{owner}", quote(job), quote(role_of(driver)))
 }
 
 pub(super) async fn poll_drivers(monitor: &Monitor) {

@@ -68,6 +68,7 @@ kinds! {
     DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
     JOB_FAILED: "job_failed", Warning, 0, "a-batch-run-has-failed-or-is-overdue";
     JOB_OVERDUE: "job_overdue", Warning, 0, "a-batch-run-has-failed-or-is-overdue";
+    JOB_SKIPPED: "job_skipped", Warning, 0, "a-batch-run-has-failed-or-is-overdue";
     DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
     STREAM_RESULT: "stream_result", Warning, 0, "a-streams-result-is-at-risk";
     STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
+use tepui_jobs_status::RunResults;
 use tepui_proto::v1::TaskState;
 use tepui_raft_store::Status;
 use tepui_scheduler_core::authorization::{Action, Object};
@@ -27,6 +28,26 @@ use crate::view::viewer::Viewer;
 /// Further problems of one kind are only counted.
 const MAX_LISTED_PROBLEMS: usize = 20;
 const MAX_NAMED_USERS: usize = 10;
+
+/// The name, the help and the value of a metric of scheduled jobs.
+type JobGauge = (&'static str, &'static str, fn(&RunResults) -> f64);
+
+const JOB_GAUGES: [JobGauge; 4] = [
+    ("tepui_job_last_run_failed", "1 if a scheduled job's last finished run has failed.", |results| {
+        f64::from(results.failed.is_some())
+    }),
+    ("tepui_job_run_overdue", "1 if a run of a scheduled job takes unusually long.", |results| {
+        f64::from(results.overdue_run.is_some())
+    }),
+    ("tepui_job_run_skipped", "1 if a scheduled job has skipped a run since its last success.", |results| {
+        f64::from(results.skipped.is_some() || results.is_orphaned)
+    }),
+    (
+        "tepui_job_last_success_timestamp_seconds",
+        "end of a scheduled job's last successful run, or 0.",
+        |results| results.succeeded_at_ms.unwrap_or(0) as f64 / 1000.0,
+    ),
+];
 
 /// The monitor's latest results, filtered by a viewer's rights.
 pub(crate) struct Report<'a> {
@@ -136,6 +157,7 @@ impl<'a> Report<'a> {
                     None if job.demand.is_none() => None,
                     None => self.waiting_reason("job", &job.name, Some(driver.name())),
                 };
+                let results = job.results.clone().unwrap_or_default();
                 JobRow {
                     name: job.name.clone(),
                     driver: driver.name().to_owned(),
@@ -147,6 +169,9 @@ impl<'a> Report<'a> {
                     counts: job.counts,
                     waiting_reason: reason.or_else(|| job.waiting_reason.as_deref().map(abridge)),
                     next_run_at_ms: job.next_run_at_ms,
+                    after: results.after,
+                    last_run_at_ms: results.recent.last().map_or(0, |time| time.at_ms),
+                    recent_runs: results.recent,
                 }
             }));
         }
@@ -246,32 +271,17 @@ impl<'a> Report<'a> {
         for (driver, list) in
             with_drivers(&self.registry, &lists).filter(|(driver, _)| self.sees_status(driver))
         {
-            for job in list.jobs.iter().filter(|job| job.next_run_at_ms.is_some()) {
+            for job in list.jobs.iter().filter(|job| job.is_recurring()) {
                 let labels = [("name", shorten(&job.name)), ("driver", driver.name().to_owned())];
                 scheduled.extend(job.results.as_ref().map(|results| (labels, results)));
             }
         }
 
-        let name = "tepui_job_last_run_failed";
-        write_header(
-            text,
-            name,
-            MetricType::Gauge,
-            Some("1 if a scheduled job's last finished run has failed."),
-        );
-        for (labels, results) in &scheduled {
-            write_sample(text, name, labels, f64::from(results.failed.is_some()));
-        }
-
-        let name = "tepui_job_last_success_timestamp_seconds";
-        write_header(
-            text,
-            name,
-            MetricType::Gauge,
-            Some("end of a scheduled job's last successful run, or 0."),
-        );
-        for (labels, results) in &scheduled {
-            write_sample(text, name, labels, results.succeeded_at_ms.unwrap_or(0) as f64 / 1000.0);
+        for (name, help, measure) in JOB_GAUGES {
+            write_header(text, name, MetricType::Gauge, Some(help));
+            for (labels, results) in &scheduled {
+                write_sample(text, name, labels, measure(results));
+            }
         }
     }
 

@@ -107,6 +107,32 @@ test("a task shows its usage, live output and files", async ({ page, visit }) =>
   expect(fs.readFileSync(await download.path(), "utf8")).toBe("saved\n");
 });
 
+test("the runs of a pipeline form a grid of jobs and times", async ({ page, cluster, visit }) => {
+  const submit = (name, settings) =>
+    cluster.run("job", "run", cluster.write(`${name}.toml`, `name = "${name}"\nkind = "batch"\n${settings}`));
+  const schedule = 'schedule = "0 12 1,2 3 *"';
+  await submit("read", `${schedule}\ncommand = "test $TEPUI_JOB_RUN = 1"`);
+  await submit("load", 'after = "read"\nschedule = "@after"\ncommand = "true"');
+  await cluster.run("job", "trigger", "read", "--at", "2024-03-01", "--until", "2024-03-02");
+
+  await page.setViewportSize({ width: 400, height: 800 });
+  await visit("jobs");
+  await link(page, "Runs").click();
+  const grid = page.getByRole("region", { name: "Runs of read" });
+  await expect(grid.getByRole("rowheader")).toHaveText(["read", "load"]);
+  await expect(grid.getByRole("cell")).toHaveText(["failed", "succeeded", "failed", "succeeded"]);
+  await expectAccessible(page);
+  expect(await overflow(page)).toBe(0);
+
+  await submit("read", `${schedule}\ncommand = "true"`);
+  await cluster.run("job", "trigger", "read", "--at", "2024-03-02");
+  await expect(link(grid, "succeeded")).toHaveCount(4);
+  await link(grid, "succeeded").first().click();
+  await expect(page.locator("h1")).toHaveText("read");
+  await expect(page.locator("tbody tr")).toHaveCount(3);
+  for (const name of ["load", "read"]) await cluster.run("job", "stop", name, "--purge");
+});
+
 test("hostile names and output stay text, and a task can be killed", async ({ page, cluster, visit }) => {
   const name = `${HOSTILE}${"W".repeat(150)}`;
   cluster.spawn("hostile", "run", "--name", name, "--env", `TEXT=${HOSTILE}`, 'echo "$TEXT"; sleep 3600');

@@ -46,6 +46,7 @@ export async function listPages(cluster) {
     queue: "queue",
     usage: "queue?tab=usage",
     job: `jobs/${job.driver}/web`,
+    runs: "jobs?tab=runs",
     stream: "streams/clicks",
     "stream-log": "streams/clicks?tab=log",
     rows: "streams/clicks?tab=rows",

@@ -7,6 +7,7 @@ import { h } from "../dom.js";
 import * as format from "../format.js";
 import { findCause, problemList } from "../problems.js";
 import { list, table } from "../table.js";
+import { runGrids } from "./runs.js";
 import { logLinks } from "./tasks.js";
 
 /** @import { Job, JobDetail } from "../types.js" */
@@ -43,6 +44,8 @@ function jobTabs(job) {
   const runs = () => h("div.card", {}, table("runs", job.runs?.toReversed() ?? [], (run) => run.run, [
     ["Run", (run) => run.run],
     ["State", (run) => badge(run.state)],
+    ["Scheduled for", (run) => format.date(run.scheduled_at_ms)],
+    ["Version", (run) => run.version, { kind: "number" }],
     ["Succeeded", (run) => meter("", run.counts.succeeded, run.counts.desired)],
     ["Failed indexes", (run) => run.failed_indexes, { kind: "text" }],
     ["Started", (run) => ago(run.started_at_ms)],
@@ -87,7 +90,11 @@ function jobDetail(job) {
 /** @param {string} [parent] @param {string} [id] */
 export function jobsPage(parent, id) {
   if (id) return whenLoaded(pollView("job", { parent, id }), jobDetail);
-  return [heading("Jobs"), list("jobs", { filters: FILTERS }, (job) => `${job.driver}/${job.name}`, [
+  return [heading("Jobs"), tabs({ all: jobList, runs: runGrids })];
+}
+
+function jobList() {
+  return list("jobs", { filters: FILTERS }, (job) => `${job.driver}/${job.name}`, [
     ["Name", (job) => link(job.name, "jobs", job.driver, job.name), { sort: "name" }],
     ["State", (job) => badge(job.state), { sort: "state" }],
     ["Kind", (job) => job.kind, { sort: "kind" }],
@@ -96,5 +103,5 @@ export function jobsPage(parent, id) {
     ["Status", (job) => findCause({ kind: "job", id: job.name, parent: job.driver }) ?? job.waiting_reason
       ?? (job.next_run_at_ms && `Next run at ${format.date(job.next_run_at_ms)}`), { kind: "text" }],
     ["Version", (job) => job.version, { kind: "number" }],
-  ])];
+  ]);
 }

@@ -1,11 +1,13 @@
-//! Problems of the runs of batch jobs: a failure that no success has followed, and a run that holds up its schedule.
+//! Problems of the runs of batch jobs: a failure or a skip that no success has followed, and a run that hangs.
 
-use tepui_jobs_status::FailedRun;
+use tepui_jobs_status::{FailedRun, RunResults};
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::DriverRecord;
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
-use crate::monitor::jobs::{status_command, with_drivers};
-use crate::monitor::object::Subject;
+use crate::monitor::jobs::{job_command, status_command, with_drivers};
+use crate::monitor::object::{Subject, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 
 pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Problem> {
@@ -13,27 +15,64 @@ pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Pr
     for (driver, list) in with_drivers(registry, jobs) {
         for job in list.jobs.iter() {
             let Some(results) = &job.results else { continue };
-            let describe = |kind, predicate: &str, why: &str, remedy| {
-                let cause = Cause::new(why, remedy, &status_command(driver, &job.name));
-                Problem::new(kind, Subject::job(registry, driver, &job.name), predicate, cause)
-            };
-
-            if let Some(failed) = &results.failed {
-                let remedy = "Fix the cause. The next run that succeeds ends this problem.";
-                let problem = describe(problem::JOB_FAILED, "has failed", &explain(failed), remedy);
-                let occurrence = format!("{}/{}", failed.run, failed.finished_at_ms);
-                problems.push(problem.since(failed.finished_at_ms).until_dismissed(&occurrence));
-            }
-
-            if let Some(run) = results.overdue_run {
-                let why = format!("run {run} is still in progress, so the next ones do not start");
-                let remedy = "If it hangs, kill its tasks, and give the job a `timeout`.";
-                let problem = describe(problem::JOB_OVERDUE, "is behind its schedule", &why, remedy);
-                problems.push(problem.until_dismissed(&run.to_string()));
-            }
+            problems.extend(check_job(registry, driver, &job.name, results));
         }
     }
     problems
+}
+
+fn check_job(registry: &Registry, driver: &DriverRecord, name: &str, results: &RunResults) -> Vec<Problem> {
+    let describe = |kind, predicate: &str, why: &str, remedy: &str| {
+        let cause = Cause::reported(why, remedy, &status_command(driver, name));
+        Problem::new(kind, Subject::job(registry, driver, name), predicate, cause)
+    };
+
+    let mut problems = Vec::new();
+    if let Some(failed) = &results.failed {
+        let remedy = match &failed.scheduled_time {
+            Some(_) if failed.is_due_to_dependency => {
+                "Fix that job, and run both with `tepui job trigger`.".to_owned()
+            }
+            time => advise(driver, name, time.as_deref()),
+        };
+        let problem = describe(problem::JOB_FAILED, "has failed", &explain(failed), &remedy);
+        let occurrence = format!("{}/{}", failed.run, failed.finished_at_ms);
+        problems.push(problem.since(failed.finished_at_ms).until_dismissed(&occurrence));
+    }
+
+    if let Some(run) = results.overdue_run {
+        let why = format!("run {run} is still in progress, and takes unusually long");
+        let remedy = "If it hangs, kill its tasks, and give the job a `timeout`.";
+        let problem = describe(problem::JOB_OVERDUE, "is behind its schedule", &why, remedy);
+        problems.push(problem.until_dismissed(&run.to_string()));
+    }
+
+    if results.is_orphaned
+        && let Some(followed) = &results.follows
+    {
+        let why = format!("it follows job {followed}, which is stopped or no longer exists");
+        let remedy = "Run the file of that job, or stop this one.";
+        let problem = describe(problem::JOB_SKIPPED, "gets no runs", &why, remedy);
+        let last_ms = results.recent.last().map_or(0, |time| time.at_ms);
+        problems.push(problem.until_dismissed(&format!("after/{last_ms}")));
+    } else if let Some(skipped) = &results.skipped {
+        let remedy = advise(driver, name, skipped.scheduled_time.as_deref());
+        let problem = describe(problem::JOB_SKIPPED, "has missed a run", &skipped.message, &remedy);
+        problems
+            .push(problem.since(skipped.skipped_at_ms).until_dismissed(&skipped.skipped_at_ms.to_string()));
+    }
+    problems
+}
+
+fn advise(driver: &DriverRecord, name: &str, scheduled_time: Option<&str>) -> String {
+    let Some(time) = scheduled_time else {
+        return "Fix the cause. The next run that succeeds ends this problem.".to_owned();
+    };
+    format!(
+        "Fix the cause, then run `{} --at {}`.",
+        job_command("trigger", driver, name),
+        quote(&shorten(time))
+    )
 }
 
 fn explain(failed: &FailedRun) -> String {
