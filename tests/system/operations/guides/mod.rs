@@ -18,12 +18,13 @@ const MANUAL_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
 const QUICK_START: &str = "quickstart.md";
 const SERVICE_GUIDE: &str = "guides/service.md";
-const BATCH_GUIDES: [&str; 5] = [
+const BATCH_GUIDES: [&str; 6] = [
     "reference/json-and-editors.md",
     "guides/backup.md",
     "guides/command.md",
     "guides/batch.md",
     "guides/schedule.md",
+    "guides/pipeline.md",
 ];
 /// The last one kills a master.
 const STREAM_GUIDES: [&str; 4] =
