@@ -4,6 +4,7 @@ pub(super) mod docker;
 pub(super) mod environment;
 pub(super) mod error;
 mod executable;
+mod image_executable;
 pub(super) mod launcher;
 pub(super) mod request;
 mod wal_dir;

@@ -9,7 +9,7 @@ use tepui_std_ext::fs::sync_dir;
 
 use super::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::runtime_dir::spec::ContainerSpec;
+use crate::runtime_dir::spec::{ContainerSpec, Mount};
 
 /// The variable with which a command asks for the directory.
 const REQUEST_VARIABLE: &str = "TEPUI_NEEDS_WAL_DIR";
@@ -18,7 +18,7 @@ const PATH_VARIABLE: &str = "TEPUI_WAL_DIR";
 /// Creates the directory of the command's user and names it in the environment, if the command asks for it. Blocking.
 pub(super) fn provide(layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
     let mut variables = request.command.environment.iter().flat_map(|environment| &environment.variables);
-    if request.image.is_some() || !variables.any(|variable| variable.name() == REQUEST_VARIABLE) {
+    if !variables.any(|variable| variable.name() == REQUEST_VARIABLE) {
         return Ok(());
     }
 
@@ -34,6 +34,17 @@ pub(super) fn provide(layout: &Layout, request: &LaunchRequest, spec: &mut Conta
     };
     create().map_err(|error| io::Error::other(format!("failed to create {}: {error}", dir.display())))?;
 
-    spec.environment.push((PATH_VARIABLE.to_owned(), dir.display().to_string()));
+    let path = dir.display().to_string();
+    if request.image.is_some()
+        && let Some(namespaces) = &mut spec.namespaces
+    {
+        namespaces.mounts.push(Mount {
+            from: path.clone(),
+            subpath: None,
+            at: path.clone(),
+            read_only: false,
+        });
+    }
+    spec.environment.push((PATH_VARIABLE.to_owned(), path));
     Ok(())
 }
