@@ -201,3 +201,31 @@ def test_a_stream_reads_an_uploaded_table_and_is_scaled_replaced_and_stopped(cli
 
     stream.stop()
     assert stream.wait(60, until="stopped").state == "stopped"
+
+
+def test_a_stream_uploads_its_python_file_and_new_code_is_a_change(client, tmp_path):
+    code = tmp_path / "code.py"
+    code.write_text("def double(record):\n    return {'twice': 2 * record['n']}\n")
+    spec = {
+        "name": "doubled",
+        "source": {"kind": "http", "listen": "127.0.0.1:0", "copies": 1, "columns": [{"name": "n", "type": "int"}]},
+        "python": {"path": str(code)},
+        "operators": [{"call": "double", "columns": {"twice": "int"}}],
+        "sink": {"kind": "stdout"},
+        "executors": {"count": 1},
+    }
+    with pytest.raises(tepui.Invalid, match="is not uploaded"):
+        client.request("POST", "/tepui/v1/streams", json=spec)
+
+    client.run_stream(spec)
+    stream = client.run_stream(spec)
+    assert stream.wait(60, until="receiving").succeeded
+    with stream.sender() as sender:
+        sender.send([{"n": 21}])
+    until(lambda: '"twice":42' in stream.logs(stderr=False), "the row")
+
+    code.write_text("def double(record):\n    return None\n")
+    with pytest.raises(tepui.Conflict):
+        client.run_stream(spec)
+    stream.stop()
+    assert stream.wait(60, until="stopped").state == "stopped"

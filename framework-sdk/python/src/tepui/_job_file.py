@@ -22,7 +22,7 @@ Spec = Mapping[str, Any] | StrPath
 
 # The ends of the names that an agent unpacks.
 ARCHIVES = (".tar", ".tgz", ".tbz2", ".txz", ".gz", ".tar.bz2", ".tar.xz", ".tar.zst", ".tzst", ".zip")
-PATH_KEYS = (".path", ".wal", "_file")
+PATH_KEYS = (".path", ".wal", ".interpreter", "_file")
 
 
 class JobFile:
@@ -106,19 +106,35 @@ class JobFile:
         return is_changed
 
     def upload_for_stream(self, transport: Transport, files: Iterable[StrPath]) -> None:
-        """Uploads `files`. Each stands for the paths in the stream that name it."""
-        extra = parse_files(files)
+        """Uploads `files` and those of `python`. Each stands for the paths in the stream that name it."""
+        extra = [(path, name, "files") for path, name in parse_files(files)]
+        for path, name, key in self._list_python_files():
+            if not any(name == other_name and _is_same(str(path), other) for other, other_name, _ in extra):
+                extra.append((path, name, key))
         if not extra:
             return
 
         table = self._parse(is_required=True)
         named = {str((self._directory / holder[name]).absolute()) for _, holder, name in _strings(table)}
-        for path, name in extra:
-            artifact = upload_file(transport, path, name, "files")
+        for path, name, key in extra:
+            artifact = upload_file(transport, path, name, key)
             paths = dict.fromkeys([str(path.absolute()), *sorted(text for text in named if _is_same(text, path))])
             entry = {"name": name, "sha256": artifact.sha256, "executable": artifact.executable, "paths": list(paths)}
             _append(table, "artifacts", entry)
         self._set(table)
+
+    def _list_python_files(self) -> list[tuple[Path, str, str]]:
+        """Returns the path, the name and the key of each file of `python` that `artifacts` does not list."""
+        table = self._parse(is_required=False)
+        python = table.get("python")
+        if not isinstance(python, dict) or not isinstance(python.get("path"), str):
+            return []
+
+        path = self._directory / python["path"].removeprefix("file://")
+        keys = {name: "python.files" for _, name in _items(python.get("files")) if isinstance(name, str)}
+        keys[path.name] = "python.path"
+        listed = [entry.get("name") for _, entry in _items(table.get("artifacts")) if isinstance(entry, dict)]
+        return [(path.parent / name, name, key) for name, key in keys.items() if name not in listed]
 
     def _upload_fetch(self, transport: Transport, entry: dict[str, Any], key: str) -> dict[str, Any]:
         path = self._directory / entry["uri"]

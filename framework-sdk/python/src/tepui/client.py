@@ -115,8 +115,8 @@ class Client:
     ) -> Stream:
         """Submits or resumes a stream: a mapping with the keys of a stream file, or the path of one in TOML or JSON.
 
-        `files` are uploaded, and the stream's paths that name them read those copies. An active stream with another
-        file raises `Conflict`, unless `replace` is set.
+        `files` are uploaded, and the stream's paths that name them read those copies. The files of `python` are
+        always uploaded. An active stream with another file raises `Conflict`, unless `replace` is set.
         """
 
         def submit(file: JobFile) -> Json:

@@ -17,7 +17,7 @@ use crate::language::job::{Call, CallError, Expr, Function, Job, Join, Term};
 use crate::language::value::{Column, Type, Value};
 
 /// Memory limit for the rows that splits, arrays and functions make of one record. Copied columns count for every row.
-const MAX_SPLIT_BYTES: usize = 64 << 20;
+pub(crate) const MAX_SPLIT_BYTES: usize = 64 << 20;
 
 /// Why an operator cannot process a record. Returned in a box, to keep the per-record result small.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +69,8 @@ enum Step<T> {
         columns: Vec<Column>,
         call: Call,
     },
+    /// A row leaves the pipeline here, and the function's results return through [`Pipeline::resume`].
+    Python,
     /// The output columns, each with the index of its input.
     Project(Vec<(usize, Column, Projected)>),
     Join(JoinStep<T>),
@@ -123,7 +125,7 @@ impl<T: LookupRows> Pipeline<T> {
                 Step::Map { term, .. } => term.set_batch_time(ms),
                 Step::Unnest(unnest) => unnest.array.set_batch_time(ms),
                 Step::Join(join) => join.condition.iter_mut().for_each(|test| test.set_batch_time(ms)),
-                Step::Split(..) | Step::Call { .. } | Step::Project(_) => {}
+                Step::Split(..) | Step::Call { .. } | Step::Python | Step::Project(_) => {}
             }
         }
     }
@@ -152,6 +154,26 @@ impl<T: LookupRows> Pipeline<T> {
     ) -> Result<(), Box<OperatorError>> {
         let mut bytes_left = MAX_SPLIT_BYTES;
         run_steps(&self.steps, row, rows, &mut bytes_left, &self.zeroed)
+    }
+
+    /// Returns the steps that call Python functions. [`Self::apply`] and [`Self::resume`] stop at the next one.
+    pub(crate) fn list_python_steps(&self) -> Vec<usize> {
+        (0..self.steps.len()).filter(|index| matches!(self.steps[*index], Step::Python)).collect()
+    }
+
+    /// Like [`Self::apply`], for a row that the Python function at `step` has returned.
+    pub(crate) fn resume(
+        &self,
+        step: usize,
+        call: &Call,
+        mut row: Vec<Value>,
+        rows: &mut Vec<Vec<Value>>,
+        bytes_left: &mut usize,
+    ) -> Result<(), Box<OperatorError>> {
+        round_tiny_floats(&mut row, &call.columns, &self.zeroed);
+        let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
+        *bytes_left = left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
+        run_steps(&self.steps[step + 1..], &mut row, rows, bytes_left, &self.zeroed)
     }
 }
 
@@ -220,6 +242,7 @@ fn run_steps(
                     run_steps(&steps[index + 1..], &mut row, rows, bytes_left, zeroed)
                 });
             }
+            Step::Python => break,
             Step::Project(project) => {
                 *row = project
                     .iter()

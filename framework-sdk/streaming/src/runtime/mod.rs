@@ -8,6 +8,7 @@
 //! wire/            the protocol between driver and executors
 //! savepoint/       copies of a job's last commit
 //! program/         user-defined functions in the user's executable
+//! python/          user-defined functions in a Python child process
 //! clock.rs         a clock that does not step
 //! environment.rs   the environment of drivers and executors
 //!   compressed_job.rs  a large job file in it
@@ -22,6 +23,7 @@ pub(crate) mod environment;
 pub mod executor;
 mod fail_point;
 pub(crate) mod program;
+pub(crate) mod python;
 pub mod receiver;
 pub mod savepoint;
 pub(crate) mod wire;

@@ -30,6 +30,8 @@ pub(crate) enum StallReason {
     Source,
     /// The source's schema registry, or a lookup table that is being written.
     Registry,
+    /// No executor runs, for lack of the interpreter or the image. Unlike the next, it also holds without input.
+    Python,
     Executors,
     Receivers,
     Checkpoint,
@@ -44,7 +46,9 @@ impl StallReason {
             Self::Source | Self::Registry => StallCause::Source,
             Self::Executors => StallCause::Executors,
             Self::Sink => StallCause::Sink,
-            Self::Receivers | Self::Checkpoint | Self::Bucket | Self::Cluster => StallCause::Other,
+            Self::Python | Self::Receivers | Self::Checkpoint | Self::Bucket | Self::Cluster => {
+                StallCause::Other
+            }
         }
     }
 
@@ -52,6 +56,7 @@ impl StallReason {
         match self {
             Self::Source => "its source",
             Self::Registry => "a schema or a lookup table",
+            Self::Python => "Python",
             Self::Executors => "its executors",
             Self::Receivers => "its receivers",
             Self::Checkpoint => "its state",

@@ -9,7 +9,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 
 use super::local::read_local_register;
-use super::submit::job_of;
+use super::submit::{job_of, list_changed_code};
 use crate::connectors::source::files::find_selection_conflict;
 use crate::language::job::signature::{OPERATORS, SOURCE_COLUMNS};
 use crate::language::job::{Conflict, Job, Signature};
@@ -70,13 +70,23 @@ impl fmt::Display for PositionHolder {
 }
 
 impl ChangePlan {
-    /// Compares `job` with its namesake on a cluster. Returns `None` if that has no position.
+    /// Compares `job` with its namesake on a cluster, and its Python files on this host with the uploaded ones.
+    /// Returns `None` if that job has no position.
     ///
     /// # Errors
     /// If no leading master responds.
     pub async fn against_cluster(client: &Client, job: &Job) -> anyhow::Result<Option<Self>> {
         let stored = read_stored_job(client, &job.name).await?.filter(StoredJob::has_position);
-        Ok(stored.map(|stored| Self::new(PositionHolder::Cluster, &stored, job)))
+        let Some(mut plan) = stored.map(|stored| Self::new(PositionHolder::Cluster, &stored, job)) else {
+            return Ok(None);
+        };
+
+        let code = Box::pin(list_changed_code(client, job)).await?;
+        if !code.is_empty() {
+            plan.changes.push("python".to_owned());
+            plan.notes.push(format!("new code in {} applies from the next batch on", code.join(", ")));
+        }
+        Ok(Some(plan))
     }
 
     /// Compares `job` with the savepoint in `dir`.

@@ -6,6 +6,7 @@ mod conflict;
 mod defaults;
 mod files;
 mod overlap;
+mod python;
 mod storage;
 mod update;
 
@@ -21,6 +22,8 @@ pub use self::conflict::SubmitConflict;
 pub use self::defaults::{SubmitterDefaults, apply_defaults, fetch_defaults, find_defaults, set_defaults};
 pub use self::files::{attach_files, attach_uploads};
 pub(crate) use self::files::{find_previous, upload_program};
+pub(crate) use self::python::list_changed_code;
+pub use self::python::list_python_files;
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
 pub use self::update::{PreviousSettings, list_identity_changes, prepare_update};
 use crate::language::job::{Job, JobError, Problem};

@@ -6,7 +6,7 @@ use tepui_streaming::change::ChangePlan;
 use tepui_streaming::infer::{InputReport, check_input};
 use tepui_streaming::job::{Guarantee, Step};
 use tepui_streaming::local::ensure_no_local_run;
-use tepui_streaming::submit::{check_savepoint, driver_spec, list_sharing_warnings};
+use tepui_streaming::submit::{check_savepoint, driver_spec, list_python_files, list_sharing_warnings};
 
 use super::submission::HostOptions;
 use crate::error::Result;
@@ -44,6 +44,7 @@ pub fn check(job: &Job, host: &HostOptions<'_>) -> Result<StreamCheck> {
     let local_run = ensure_no_local_run(job);
     let job = job.clone().with_identity(host.user, host.secrets)?;
     driver_spec(&job)?;
+    list_python_files(&job)?;
     if let Some(dir) = host.from {
         check_savepoint(&job, dir)?;
     }

@@ -5,6 +5,7 @@ use std::future::ready;
 
 use anyhow::Context;
 use tepui_streaming::local::published_files;
+use tepui_testkit::{Prerequisite, require};
 use tepui_tests::harness::eventually;
 
 use super::{Fixture, assert_fails};
@@ -95,4 +96,47 @@ async fn a_program_uploads_itself() -> anyhow::Result<()> {
     let uris = driver.and_then(|driver| driver.spec?.command).unwrap_or_default().uris;
     assert!(uris.len() == 1 && uris[0].value().starts_with("tepui://artifacts/"), "{uris:?}");
     expect_row(&fixture, "tepui", "5,tepui").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_code_is_uploaded_and_a_fix_resumes_after_a_crash() -> anyhow::Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
+    let fixture = Fixture::start(1, 1, "").await?;
+    let wait_for_status = |expected: &'static str| {
+        let fixture = &fixture;
+        eventually(expected, move || async move {
+            let status = fixture.tepui("stream status job").await.unwrap_or_else(|error| error.to_string());
+            status.contains(expected).then_some(())
+        })
+    };
+    let job = format!(
+        "{JOB}operators = [{{ call = 'tag', columns = {{ line = 'text', tag = 'text' }} }}]\n\
+         [python]\npath = 'f.py'\nfiles = ['tags.py']\n"
+    );
+    fixture.write("job.toml", format!("{job}interpreter = './missing'"))?;
+    fixture.write(
+        "f.py",
+        "import os, tags\ntag = lambda r: dict(r, tag=tags.ALL.get(r['line']) or os._exit(3))",
+    )?;
+    fs::create_dir(fixture.home.path().join("in"))?;
+    assert_fails(fixture.tepui("submit job.toml").await, "python.files: cannot read");
+
+    fixture.write("tags.py", "ALL = {'a': 'first'}")?;
+    fixture.tepui("submit job.toml").await?;
+    wait_for_status("python.interpreter").await?;
+
+    fixture.write("job.toml", job)?;
+    fixture.tepui("submit --replace job.toml").await?;
+    assert!(fixture.tepui("submit job.toml").await?.contains("already submitted"));
+    fixture.write("tags.py", "ALL = {'b': 'second', 'c': 'second'}")?;
+    expect_row(&fixture, "a", "a,first").await?;
+    assert!(fixture.tepui("stream plan job.toml").await?.contains("new code in tags.py"));
+
+    fixture.write("in/b.csv", "line\nb\n")?;
+    wait_for_status("attempts have failed").await?;
+    fixture.tepui("submit --replace job.toml").await?;
+    expect_row(&fixture, "c", "c,second").await
 }

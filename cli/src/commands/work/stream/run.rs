@@ -185,10 +185,17 @@ fn explain_failure(error: LocalRunError, job: &Job, status: &StreamStatus) -> an
         print_summary(job, "failed", status);
         print_status("the next run resumes from there; use --fresh to start over");
     }
-    anyhow::Error::msg(escape_controls(&match error {
+
+    let message = match error {
         LocalRunError::Engine(EngineError::Slot(failure)) => failure.message,
         error => error.to_string(),
-    }))
+    };
+    if !job.uses_python() {
+        return anyhow::Error::msg(escape_controls(&message));
+    }
+
+    // A traceback keeps its lines. They are indented, so that none passes for a message of this command.
+    anyhow::Error::msg(message.lines().map(escape_controls).collect::<Vec<_>>().join("\n  "))
 }
 
 /// Makes the commands in remedies name the job's file, which the engine does not know.

@@ -82,6 +82,8 @@ pub struct Job {
     pub(crate) artifacts: Vec<artifact::JobArtifact>,
     /// The user-defined functions that the job calls.
     pub(crate) functions: FunctionRegistry,
+    /// If set, its functions take the place of `functions`.
+    pub(crate) python: Option<Box<call::python::PythonModule>>,
     /// The client of the receivers' WALs, if the job has any.
     pub(crate) wal_client: shared_client::SharedClient,
     /// The current rules after parsing. Drivers and executors replace them with those of the job's position.
@@ -158,6 +160,7 @@ impl Job {
             self.source.spec().paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
         let fixed = fixed
             .filter(|(key, path)| !key.ends_with("password_file") || secrets::secret_name(path).is_none());
+        let fixed = fixed.chain(self.python.iter().flat_map(|module| module.paths()));
         let tables = self.operators.iter().filter_map(|operator| match operator {
             Operator::Join(join) => {
                 Some((format!("tables.{}.path", join.table.name), join.table.path.as_path()))

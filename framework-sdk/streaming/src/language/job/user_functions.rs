@@ -61,8 +61,8 @@ impl FunctionRegistry {
         let known: Vec<String> = self.functions.keys().map(|name| format!("`{name}`")).collect();
         match known.as_slice() {
             [] => format!(
-                "this program has no function `{name}`; submit the job with the program that defines it \
-                 (`./program submit job.toml`)"
+                "this program has no function `{name}`; for one in Python, name its file in `python.path`; for \
+                 one in Rust, submit the job with the program that defines it (`./program submit job.toml`)"
             ),
             known => format!("this program has no function `{name}`, only {}", known.join(", ")),
         }

@@ -56,9 +56,13 @@ impl<T> Compiler<'_, T> {
             Operator::Call(call) => {
                 (0..self.columns.len()).for_each(|column| self.store(column));
                 self.origins.clear();
-                let function =
-                    self.job.functions.get(&call.function).expect("validated with the job").clone();
-                Step::Call { function, columns: self.columns.clone(), call: call.clone() }
+                if self.job.python.is_some() {
+                    Step::Python
+                } else {
+                    let function =
+                        self.job.functions.get(&call.function).expect("validated with the job").clone();
+                    Step::Call { function, columns: self.columns.clone(), call: call.clone() }
+                }
             }
             Operator::Project(projections) => self.compile_project(projections),
             Operator::Join(join) => Step::Join(self.compile_join(join, create_table(join))),

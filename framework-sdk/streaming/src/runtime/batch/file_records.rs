@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use super::dead_letters::OriginalRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::source::SourceError;
@@ -29,6 +30,15 @@ impl SlotRunner {
         let fail =
             |offset, error: &dyn Display| source_failure(bad_record(source, &range.file, offset, error));
 
+        let mut pending = self.defer_records(&range.file, task, |text, record, progress| {
+            let offset = record.offset;
+            if let Err(error) = self.add_computed(record, task, progress) {
+                self.handle_bad_record(&range.file, offset, error, OriginalRecord::Line(text), progress)
+                    .map_err(|error| fail(offset, &error))?;
+            }
+            self.check_output_size(progress)
+        });
+
         // Set aside, so that the records leave the latest time of this range at no cost of their own.
         let earlier_max_ms = progress.max_event_ms.take();
         let mut found = 0;
@@ -38,6 +48,12 @@ impl SlotRunner {
             let processed = match record.decoded {
                 Decoded::Row(mut row) => {
                     decoder.place_row(&mut row, &mut progress.local_times.order);
+                    if let Some(pending) = &mut pending {
+                        pending.push(record.text, record.offset, Ok(&mut row), progress)?;
+                        decoder.recycle(row.values);
+                        continue;
+                    }
+
                     let processed = self.process_values(&mut row.values, row.event_ms, task, progress);
                     decoder.recycle(row.values);
                     processed
@@ -52,10 +68,17 @@ impl SlotRunner {
             };
 
             if let Err(error) = processed {
+                if let Some(pending) = &mut pending {
+                    pending.push(record.text, record.offset, Err(error), progress)?;
+                    continue;
+                }
                 self.handle_bad_record(&range.file, record.offset, error, record.text.into(), progress)
                     .map_err(|error| fail(record.offset, &error))?;
             }
             self.check_output_size(progress)?;
+        }
+        if let Some(pending) = &mut pending {
+            pending.flush(progress)?;
         }
 
         if found != range.records {

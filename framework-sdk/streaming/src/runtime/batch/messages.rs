@@ -1,10 +1,13 @@
 //! Message processing in a slot, for Kafka and receivers, and its dry run, by which a receiver checks a request.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::bad_record::RecordError;
 use super::dead_letters::OriginalRecord;
+use super::slot::python_calls::ComputedRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::registry::{ChangeStamp, ReadError, TreeDecoder};
@@ -58,8 +61,15 @@ impl SlotRunner {
 
         let mut drift = MessageDrift::new(&self.job.source, &range.file);
         let mut newest_ms = None;
+        let mut rejected_offset = None;
+        let mut pending = self.defer_records(&range.file, task, |origin, record, progress| {
+            self.settle_message(range, origin, record, &mut rejected_offset, task, progress)
+        });
+
         for message in messages {
-            if let Some(sender) = &message.begins_request_of {
+            if let Some(sender) = &message.begins_request_of
+                && pending.is_none()
+            {
                 progress.times.begin_request(&range.file, sender);
             }
 
@@ -76,6 +86,12 @@ impl SlotRunner {
                 None => decoder.decode(message),
                 Some(trees) => {
                     let Some(row) = self.decode_tree(trees, range, message, task)?.transpose() else {
+                        // A `truncate` must follow the rows before it.
+                        if let Some(pending) = &mut pending
+                            && trees.last_stamp().is_some()
+                        {
+                            pending.flush(progress)?;
+                        }
                         self.add_rowless_message(trees.last_stamp(), progress);
                         continue;
                     };
@@ -90,6 +106,21 @@ impl SlotRunner {
                 None => row,
                 Some(drift) => row.and_then(|row| drift.check(message, row)),
             };
+            if let Some(pending) = &mut pending {
+                match row {
+                    Ok(mut row) => {
+                        decoder.parser().place_row(&mut row, &mut progress.local_times.order);
+                        for row in replaced_row.iter_mut().chain([&mut row]) {
+                            pending.push((message, stamp), message.offset, Ok(row), progress)?;
+                        }
+                    }
+                    Err(error) => {
+                        pending.push((message, stamp), message.offset, Err(decode_error(error)), progress)?
+                    }
+                }
+                continue;
+            }
+
             let decoded = row.map_err(decode_error).and_then(|mut row| {
                 decoder.parser().place_row(&mut row, &mut progress.local_times.order);
                 if let Some(deletion) = replaced_row {
@@ -106,25 +137,13 @@ impl SlotRunner {
             }
 
             if let Err(error) = decoded {
-                let partition = range.file.clone();
-                let offset = message.offset;
-                let hint = if message.is_tombstone() {
-                    "; it is a tombstone: set `source.skip_tombstones`"
-                } else {
-                    ""
-                };
-                let value = (!message.is_tombstone()).then(|| message.text());
-                let record = OriginalRecord::Message { key: message.raw_key(), value };
-                self.handle_bad_record(&partition, offset, error, record, progress)
-                    .map_err(|error| SourceError::BadMessage {
-                        partition,
-                        offset,
-                        detail: format!("{error}{hint}"),
-                    })
-                    .map_err(source_failure)?;
+                self.reject_message(range, message, error, progress)?;
             }
 
             self.check_output_size(progress)?;
+        }
+        if let Some(pending) = &mut pending {
+            pending.flush(progress)?;
         }
 
         if let Some(drift) = drift {
@@ -139,11 +158,60 @@ impl SlotRunner {
             progress.changes.merge(&trees.collect_findings());
             trees.finish(&range.file, &mut progress.drift);
         }
-        if let Some(newest_ms) = newest_ms {
-            let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
-            *latest_ms = newest_ms.max(*latest_ms);
-        }
+        raise_newest_time(&range.file, newest_ms, progress);
         Ok(messages.len() as u64)
+    }
+
+    /// Adds what Python functions have made of a row of a message, or rejects the message.
+    fn settle_message(
+        &self,
+        range: &Range,
+        (message, stamp): (&Message, Option<ChangeStamp>),
+        record: ComputedRecord<'_>,
+        rejected_offset: &mut Option<u64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        // The change of a key has two rows, but is one bad record.
+        if self.job.source.is_change_stream() && *rejected_offset == Some(message.offset) {
+            return Ok(());
+        }
+        if let Some(sender) = &message.begins_request_of {
+            progress.times.begin_request(&range.file, sender);
+        }
+
+        let start = progress.output.text.len();
+        let event_ms = record.event_ms;
+        if let Err(error) = self.add_computed(record, task, progress) {
+            *rejected_offset = Some(message.offset);
+            return self.reject_message(range, message, error, progress);
+        }
+
+        if let Some(stamp) = &stamp {
+            append_stamp(&mut progress.output, start, stamp);
+        }
+        raise_newest_time(&range.file, event_ms, progress);
+        self.check_output_size(progress)
+    }
+
+    /// Handles a bad or late message.
+    #[cold]
+    fn reject_message(
+        &self,
+        range: &Range,
+        message: &Message,
+        error: Box<RecordError>,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        let partition = range.file.clone();
+        let offset = message.offset;
+        let hint =
+            if message.is_tombstone() { "; it is a tombstone: set `source.skip_tombstones`" } else { "" };
+        let value = (!message.is_tombstone()).then(|| message.text());
+        let record = OriginalRecord::Message { key: message.raw_key(), value };
+        self.handle_bad_record(&partition, offset, error, record, progress)
+            .map_err(|error| SourceError::BadMessage { partition, offset, detail: format!("{error}{hint}") })
+            .map_err(source_failure)
     }
 
     /// Stages a `truncate` as a row of nulls. Any other message without a row is filtered out.
@@ -204,24 +272,83 @@ impl SlotRunner {
         // Only size limits depend on the encoding.
         progress.discards_output = limits.is_none() && !self.fans_out;
 
+        if self.python.is_some() {
+            let rows = records.map(|record| decoder.decode(&Message::from_line(0, record)));
+            return self.check_with_python(rows, limits.as_ref(), &task, &mut progress);
+        }
+
         for (index, record) in records.enumerate() {
             let bad = |reason: String| CheckError::BadRecord { index, reason };
             let start = progress.output.text.len();
             let row =
                 decoder.decode(&Message::from_line(0, record)).map_err(|error| bad(error.to_string()))?;
             self.process_row(row, &task, &mut progress).map_err(|error| bad(error.to_string()))?;
-            self.check_output_size(&progress).map_err(|failure| bad(failure.message))?;
-
-            if let Some(limits) = &limits
-                && let Some(reason) = progress.output.text[start..]
-                    .lines()
-                    .find_map(|row| limits.rejection_reason(row.as_bytes()))
-            {
-                return Err(bad(reason.to_owned()));
-            }
+            self.check_output(start, limits.as_ref(), &progress).map_err(|failure| bad(failure.message))?;
         }
         Ok(())
     }
+
+    fn check_with_python(
+        &self,
+        rows: impl Iterator<Item = Result<Row, Box<DecodeError>>>,
+        limits: Option<&MessageLimits>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), CheckError> {
+        // A file that does not load is no fault of the records. Their batch then stops the job with the cause,
+        // whereas refusing them would leave it looking healthy.
+        if self.python.as_ref().is_some_and(|python| python.load().is_err_and(|error| error.is_from_setup()))
+        {
+            for (index, row) in rows.enumerate() {
+                row.map_err(|error| CheckError::BadRecord { index, reason: error.to_string() })?;
+            }
+            return Ok(());
+        }
+
+        let bad_index = Cell::new(None);
+        let pending = self.defer_records("the request", task, |index: usize, record, progress| {
+            let start = progress.output.text.len();
+            let added = self
+                .add_computed(record, task, progress)
+                .map_err(|error| SlotFailure::fatal(error.to_string()));
+            added
+                .and_then(|()| self.check_output(start, limits, progress))
+                .inspect_err(|_| bad_index.set(Some(index)))
+        });
+        let Some(mut pending) = pending else { return Ok(()) };
+
+        let pushed = rows.enumerate().try_for_each(|(index, row)| match row {
+            Ok(mut row) => pending.push(index, index as u64, Ok(&mut row), progress),
+            Err(error) => pending.push(index, index as u64, Err(decode_error(error)), progress),
+        });
+        pushed.and_then(|()| pending.flush(progress)).map_err(|failure| match bad_index.get() {
+            // A sender gets the exception, but not the code in its traceback.
+            Some(index) => CheckError::BadRecord { index, reason: failure.message.lines().take(1).collect() },
+            None => CheckError::Unavailable(failure.message),
+        })
+    }
+
+    /// Checks the output's size, and its rows from the byte `start` on.
+    #[inline]
+    fn check_output(
+        &self,
+        start: usize,
+        limits: Option<&MessageLimits>,
+        progress: &SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        self.check_output_size(progress)?;
+
+        let Some(limits) = limits else { return Ok(()) };
+        let reason =
+            progress.output.text[start..].lines().find_map(|row| limits.rejection_reason(row.as_bytes()));
+        reason.map_or(Ok(()), |reason| Err(SlotFailure::fatal(reason)))
+    }
+}
+
+fn raise_newest_time(partition: &str, event_ms: Option<i64>, progress: &mut SlotProgress) {
+    let Some(event_ms) = event_ms else { return };
+    let newest_ms = progress.newest_ms.entry(partition.to_owned()).or_insert(event_ms);
+    *newest_ms = event_ms.max(*newest_ms);
 }
 
 /// Adds `stamp` as the last field of each row from the byte `start` on. Its JSON has nothing that `COPY` escapes.

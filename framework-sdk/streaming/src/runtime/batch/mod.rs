@@ -4,6 +4,7 @@
 //! plan.rs          plans what the next batch reads (pure)
 //! task.rs          slot tasks and their results
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
+//! slot/            passes a slot's records to Python functions in batches
 //! held_slot.rs     the two phases of a deduplicating slot
 //! file_records.rs  decodes the records of a file range for a slot
 //! parquet_rows.rs  passes the typed rows of a Parquet range to a slot

@@ -11,6 +11,7 @@ mod tests;
 use std::fmt::Display;
 
 use super::bad_record::RecordError;
+use super::slot::python_calls::ComputedRecord;
 use super::slot::{SlotProgress, SlotRunner, decode_error, read_failure, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::parquet::DIGEST_BYTES;
@@ -131,21 +132,58 @@ impl SlotRunner {
             return self.process_rendering(step, task, progress);
         };
 
-        for (index, row) in rows.iter_mut().enumerate() {
-            let added = match &mut coded {
-                Some((cache, codes)) => self.add_coded_row(cache, codes[index], row, task, progress),
-                None => None,
-            };
-            let processed =
-                added.unwrap_or_else(|| self.process_values(&mut row.values, row.event_ms, task, progress));
-            if let Err(error) = processed {
-                self.reject_row(step, index, error, progress)?;
+        if self.python.is_some() {
+            self.process_with_python(step, rows, task, progress)?;
+        } else {
+            for (index, row) in rows.iter_mut().enumerate() {
+                let added = match &mut coded {
+                    Some((cache, codes)) => self.add_coded_row(cache, codes[index], row, task, progress),
+                    None => None,
+                };
+                let processed = added
+                    .unwrap_or_else(|| self.process_values(&mut row.values, row.event_ms, task, progress));
+                if let Err(error) = processed {
+                    self.reject_row(step, index, error, progress)?;
+                }
+                self.check_output_size(progress)?;
             }
-            self.check_output_size(progress)?;
         }
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(())
+    }
+
+    fn process_with_python(
+        &self,
+        step: Step<'_>,
+        rows: &mut [Row],
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        let pending = self.defer_records(step.name, task, |index, record, progress| {
+            self.settle_row(step, index, record, task, progress)
+        });
+        let Some(mut pending) = pending else { return Ok(()) };
+
+        for (index, row) in rows.iter_mut().enumerate() {
+            pending.push(index, step.first_row + index as u64, Ok(row), progress)?;
+        }
+        pending.flush(progress)
+    }
+
+    /// Adds what Python functions have made of a row, or rejects the row.
+    fn settle_row(
+        &self,
+        step: Step<'_>,
+        index: usize,
+        record: ComputedRecord<'_>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), SlotFailure> {
+        if let Err(error) = self.add_computed(record, task, progress) {
+            self.reject_row(step, index, error, progress)?;
+        }
+        self.check_output_size(progress)
     }
 
     /// Aggregates a row with a key code. Returns `None`, and leaves it to [`Self::process_values`], if its time is
@@ -190,12 +228,19 @@ impl SlotRunner {
         let data = step.render(0..step.file.rows.digests().count())?;
         let lines = RangeData { layout: step.file.layout.clone(), start: 0, data };
         let mut decoder = RecordDecoder::new(&self.job.source, step.name, &lines).with_legacy(task.legacy);
+        let mut pending = self.defer_records(step.name, task, |index, record, progress| {
+            self.settle_row(step, index, record, task, progress)
+        });
 
-        for index in 0.. {
+        for index in 0_usize.. {
             let Some(record) = decoder.next() else { break };
             let processed = match record.decoded {
                 Decoded::Row(mut row) => {
                     decoder.place_row(&mut row, &mut progress.local_times.order);
+                    if let Some(pending) = &mut pending {
+                        pending.push(index, step.first_row + index as u64, Ok(&mut row), progress)?;
+                        continue;
+                    }
                     self.process_row(row, task, progress)
                 }
                 Decoded::Bad(error) => Err(decode_error(error)),
@@ -204,9 +249,16 @@ impl SlotRunner {
                 Decoded::Ignored => return Err(step.fail_at(index, &"its rendering is empty")),
             };
             if let Err(error) = processed {
+                if let Some(pending) = &mut pending {
+                    pending.push(index, step.first_row + index as u64, Err(error), progress)?;
+                    continue;
+                }
                 self.reject_row(step, index, error, progress)?;
             }
             self.check_output_size(progress)?;
+        }
+        if let Some(pending) = &mut pending {
+            pending.flush(progress)?;
         }
 
         decoder.merge_cut(&mut progress.cut_columns);

@@ -19,6 +19,8 @@ pub(crate) enum AttemptError {
     Failed(SlotFailure),
     /// It needs a schema or a lookup table that is not available at present, for this reason.
     Stalled(String),
+    /// Python has crashed or hung or, unless the failure is transient, cannot load the job's file on this host.
+    PythonFailed(SlotFailure),
 }
 
 /// The schemas that one runner has fetched.
@@ -85,6 +87,9 @@ impl SlotRunner {
             Ok(outcome) => return Ok(outcome),
             Err(failure) => failure,
         };
+        if self.python.as_ref().is_some_and(|python| python.take_fault()) {
+            return Err(AttemptError::PythonFailed(failure));
+        }
         if std::mem::take(&mut self.awaits_table) || lock(&self.schemas.missing).is_some() {
             return Err(AttemptError::Stalled(failure.message));
         }

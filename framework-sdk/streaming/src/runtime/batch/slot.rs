@@ -2,6 +2,8 @@
 //!
 //! A slot commits nothing, so running it twice only leaves a second set of staged files.
 
+pub(super) mod python_calls;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 
@@ -26,6 +28,7 @@ use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::{CutColumns, Value};
 use crate::operators::watermark::TimeRecorder;
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
+use crate::runtime::python::PythonFunctions;
 use crate::storage::register::{DriftFinding, SlotAbsences};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
@@ -35,6 +38,7 @@ use crate::storage::{Disk, FileFault, StorageLocation, names};
 pub(crate) struct SlotRunner {
     pub(super) job: Job,
     pub(super) pipeline: Pipeline<Lookup>,
+    pub(super) python: Option<Box<PythonFunctions>>,
     /// The last attempt has ended because a lookup table is being written.
     pub(super) awaits_table: bool,
     /// Whether one record can become several.
@@ -94,6 +98,7 @@ impl SlotRunner {
         Self {
             job: job.clone(),
             pipeline: Pipeline::new(job),
+            python: PythonFunctions::new(job).map(Box::new),
             awaits_table: false,
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),

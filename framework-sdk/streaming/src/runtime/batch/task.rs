@@ -71,6 +71,9 @@ pub(crate) struct SlotTask {
     /// Each row is to be followed by the stamp of its change. A driver of a release cannot read those.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) stamps_changes: bool,
+    /// Python has failed in an earlier attempt. It now gets one row at a time, so that a fault names its record.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) isolates_calls: bool,
     /// Output up to this size is returned in the result instead of being written. A release always writes it.
     #[serde(default)]
     pub(crate) max_embedded_bytes: usize,

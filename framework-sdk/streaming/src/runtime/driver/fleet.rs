@@ -37,6 +37,8 @@ const VACATED_TIMEOUT_MS: u64 = 120_000;
 const ABSENCE_SUSPICION_TIMEOUTS: u64 = 3;
 /// An agent that lacks the shared directories gets no executor for this long, after which it may have been fixed.
 const EXCLUSION_MS: u64 = 300_000;
+/// The same for an agent that lacks the job's interpreter or cannot start its image.
+const UNFIT_EXCLUSION_MS: u64 = 30_000;
 /// If no agent has had the shared directories, how long to wait for one that does.
 const SHARED_DIR_TIMEOUT_MS: u64 = 10_000;
 /// After this time, a job is no longer stopped because only its driver's agent has the shared directories.
@@ -100,6 +102,8 @@ pub(crate) struct Fleet {
     sharing_confirmed: bool,
     /// Agents whose last executor missed a shared directory: which directory, and when.
     unshared_agents: BTreeMap<String, (SharedDir, u64)>,
+    /// Agents that could not run the job's Python: why, and when.
+    unfit_agents: BTreeMap<String, (String, u64)>,
     /// Agents whose receivers are handing over their WALs.
     vacated_agents: BTreeSet<String>,
     /// The driver's agent, unless all agents are on one host.
@@ -131,6 +135,7 @@ impl Fleet {
             driver_agent: None,
             sharing_confirmed: false,
             unshared_agents: BTreeMap::new(),
+            unfit_agents: BTreeMap::new(),
             vacated_agents: BTreeSet::new(),
             own_agent: None,
             receivers: ReceiverTasks::default(),
@@ -212,6 +217,7 @@ impl Fleet {
             executor.is_inherited = false;
             if let Some(agent) = &executor.agent {
                 self.unshared_agents.remove(agent);
+                self.unfit_agents.remove(agent);
                 self.sharing_confirmed |= self.driver_agent.as_ref() != Some(agent);
             }
         }
@@ -374,8 +380,24 @@ impl Fleet {
         self.unshared_agents.iter().map(|(agent, (dir, _))| (agent.as_str(), *dir))
     }
 
+    /// Records that an agent lacks the job's interpreter, or cannot start its image.
+    pub(super) fn on_unfit(&mut self, now_ms: u64, agent: &str, reason: String) {
+        self.unfit_agents.insert(agent.to_owned(), (reason, now_ms));
+    }
+
+    /// Returns the latest reason of [`Self::on_unfit`], while fewer executors work than the job asks for.
+    pub(super) fn describe_unfit(&self, now_ms: u64) -> Option<&str> {
+        let (reason, at_ms) = self.unfit_agents.values().max_by_key(|(_, at_ms)| *at_ms)?;
+        let is_current = now_ms.saturating_sub(*at_ms) < EXCLUSION_MS;
+        (is_current && self.working().count() < self.configured as usize).then_some(reason.as_str())
+    }
+
     /// Returns whether an executor may be launched on `agent`.
     pub(super) fn may_launch_on(&self, now_ms: u64, agent: &str) -> bool {
+        if self.unfit_agents.get(agent).is_some_and(|(_, at_ms)| now_ms < at_ms + UNFIT_EXCLUSION_MS) {
+            return false;
+        }
+
         let late = self.late_task.as_ref().and_then(|task| self.tasks.get(task));
         if late.is_some_and(|executor| executor.agent.as_deref() == Some(agent)) {
             return false;
@@ -393,7 +415,9 @@ impl Fleet {
     /// Returns the agents that have or had an executor, which include all that [`Self::may_launch_on`] rules out.
     pub(super) fn known_agents(&self) -> BTreeSet<&str> {
         let with_tasks = self.tasks.values().filter_map(|executor| executor.agent.as_deref());
-        with_tasks.chain(self.unshared_agents.keys().map(String::as_str)).collect()
+        with_tasks
+            .chain(self.unshared_agents.keys().chain(self.unfit_agents.keys()).map(String::as_str))
+            .collect()
     }
 
     /// Returns whether a new job has tried another agent than its driver's, but none has found the directories yet.

@@ -25,6 +25,7 @@ use crate::runtime::batch::SlotFailure;
 use crate::runtime::environment;
 use crate::runtime::fail_point;
 use crate::runtime::program::attach_program;
+use crate::runtime::python::placement::{attach_image, describe_unfit_agent};
 use crate::runtime::receiver::{
     DiskPlacement, WalDirFault, is_agent_probe, list_agent_probes, on_agent_probe,
 };
@@ -259,6 +260,9 @@ impl FrameworkScheduler {
                 if let Some(agent) = &agent {
                     self.record_host(agent, &status);
                     self.on_outcome(agent, &TaskOutcome::of_status(&status)).await;
+                    if let Some(reason) = describe_unfit_agent(&self.job, agent, &status) {
+                        self.fleet.on_unfit(self.now_ms(), agent, reason);
+                    }
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
 
@@ -382,7 +386,8 @@ impl FrameworkScheduler {
 
         let running = self.connected.executors().len();
         let wanted = self.job.executors.count;
-        if let Some(cause) = self.describe_unresponsive() {
+        let unfit = self.fleet.describe_unfit(self.now_ms()).map(str::to_owned);
+        if let Some(cause) = self.describe_unresponsive().or(unfit) {
             return Some(format!("{running} of {wanted} executors run: {cause}"));
         }
 
@@ -423,6 +428,9 @@ impl FrameworkScheduler {
 
         self.connected.set_health(self.pool_health(now_ms));
         self.connected.hold.send_replace(self.describe_hold(now_ms));
+        let unfit =
+            if self.connected.executors().is_empty() { self.fleet.describe_unfit(now_ms) } else { None };
+        self.stalls.set(StallReason::Python, unfit);
         if let Some(receiver) = self.job.source.receiver() {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.connected.executors().len() as u64) < receiver.copies;
@@ -617,6 +625,7 @@ impl FrameworkScheduler {
             command: Some(attach_program(&self.job, command)),
             ..v1::TaskInfo::default()
         };
+        attach_image(&self.job, &mut info);
         demands::describe_executor(&self.job, offer).add_to(&mut info);
         info
     }

@@ -19,6 +19,8 @@ use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::language::job::Job;
 use crate::runtime::environment;
 use crate::runtime::program::Program;
+use crate::runtime::python::check_interpreter;
+use crate::runtime::python::placement::EXIT_NO_INTERPRETER;
 use crate::storage::Disk;
 use crate::storage::shared_dirs::{self, SharedDir};
 
@@ -66,6 +68,11 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
     let sandbox = PathBuf::from(variable("MESOS_SANDBOX")?);
+
+    if let Some(Err(error)) = job.python.as_deref().map(check_interpreter) {
+        error!("{error}");
+        return Ok(EXIT_NO_INTERPRETER);
+    }
 
     let client = Client::new(masters).context("create the master client")?;
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;

@@ -275,6 +275,7 @@ impl Runners {
             Ok(Some(done)) => FromExecutor::Done { done },
             Ok(None) => return,
             Err(AttemptError::Failed(failure)) => FromExecutor::Failed { attempt, failure },
+            Err(AttemptError::PythonFailed(failure)) => FromExecutor::PythonFailed { attempt, failure },
             Err(AttemptError::Stalled(reason)) => FromExecutor::Stalled { attempt, reason },
         };
         if responses.send(response).await.is_err() {

@@ -21,6 +21,7 @@ use crate::language::job::{FunctionRegistry, Job, JobError};
 
 pub(crate) use binary::{PROGRAM_FILE, attach_program};
 pub use function::IntoRecords;
+pub(crate) use record::json_to_value;
 
 /// A program whose functions jobs can call, using `[[operators]]` with `call` and `columns`.
 ///

@@ -72,7 +72,8 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
     }
 }
 
-fn json_to_value(field: Json, kind: Type) -> Option<Value> {
+/// Converts a value that a function has returned, for a column of any type but `json`.
+pub(crate) fn json_to_value(field: Json, kind: Type) -> Option<Value> {
     match (kind, field) {
         (_, Json::Null) => Some(Value::Null),
         (Type::Text, Json::String(text)) => Some(Value::Text(text)),

@@ -53,6 +53,11 @@ pub(crate) enum FromExecutor {
         attempt: String,
         failure: SlotFailure,
     },
+    /// The attempt's Python process has failed. Older drivers run no such jobs.
+    PythonFailed {
+        attempt: String,
+        failure: SlotFailure,
+    },
     /// The attempt needs a schema that the registry does not provide at present. Older drivers run no such jobs.
     Stalled {
         attempt: String,
@@ -65,9 +70,10 @@ impl FromExecutor {
     pub(crate) fn find_attempt(&self) -> Option<&str> {
         match self {
             Self::Done { done } => Some(&done.attempt),
-            Self::Keys { attempt, .. } | Self::Failed { attempt, .. } | Self::Stalled { attempt, .. } => {
-                Some(attempt)
-            }
+            Self::Keys { attempt, .. }
+            | Self::Failed { attempt, .. }
+            | Self::PythonFailed { attempt, .. }
+            | Self::Stalled { attempt, .. } => Some(attempt),
             Self::Hello { .. } | Self::Proof { .. } | Self::Pong | Self::Waiting { .. } => None,
         }
     }

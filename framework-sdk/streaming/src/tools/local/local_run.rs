@@ -62,6 +62,10 @@ impl LocalRun {
         let job = &job.for_local_run();
         let dir = lock_dir(job)?;
 
+        if job.python.as_ref().is_some_and(|module| module.image.is_some()) {
+            warn!("a local run ignores `python.image`, and uses this host's interpreter");
+        }
+
         // These sinks store the ID of the run before its first commit.
         let is_known_to_sink = job.sink.has(SinkCapability::CommitMarker);
         match dir.read_run(job, REGISTER_FILE)? {

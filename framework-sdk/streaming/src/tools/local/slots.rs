@@ -8,6 +8,7 @@ use crate::language::job::Job;
 use crate::runtime::batch::slot::SlotRunner;
 use crate::runtime::batch::{AttemptError, AttemptOutcome, HoldBudget, SlotFailure, SlotResult, SlotTask};
 use crate::runtime::driver::{BatchWork, EarlyResults, Point, Probe, SlotExecutor};
+use crate::runtime::python::{MAX_ATTEMPTS, describe_last_fault};
 use crate::storage::Disk;
 use crate::storage::stall::{StallReason, StallTracker};
 
@@ -48,19 +49,27 @@ impl<P: Probe> LocalSlots<P> {
         }
     }
 
-    /// Starts a slot, and again for as long as the schema registry stalls it.
+    /// Starts a slot, and again for as long as the schema registry stalls it, or a few times if Python fails.
     async fn start_slot(
         &mut self,
         task: &SlotTask,
         stalls: &StallTracker,
     ) -> Result<AttemptOutcome, SlotFailure> {
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let mut python_faults = 0;
         loop {
-            let task = task.clone();
+            let task = SlotTask { isolates_calls: python_faults > 0, ..task.clone() };
             let budget = self.hold_budget.clone();
             match self.with_runner(move |runner| runner.attempt(&task, &budget)).await? {
                 Ok(outcome) => return Ok(outcome),
                 Err(AttemptError::Failed(failure)) => return Err(failure),
+                Err(AttemptError::PythonFailed(failure)) => {
+                    python_faults += 1;
+                    if !failure.transient || python_faults == MAX_ATTEMPTS {
+                        return Err(describe_last_fault(failure));
+                    }
+                    tracing::warn!(failure = failure.message, "Python failed; running the slot again");
+                }
                 Err(AttemptError::Stalled(reason)) => stalls.set(StallReason::Registry, Some(&reason)),
             }
             tokio::time::sleep(backoff.next(rand::random())).await;

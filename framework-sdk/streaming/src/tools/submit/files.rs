@@ -8,7 +8,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 use toml::Value;
 
-use super::job_of;
+use super::{job_of, python};
 use crate::language::job::{Job, JobArtifact, JobError, edit};
 use crate::runtime::environment;
 use crate::runtime::executor::GENERATION_FILE;
@@ -58,13 +58,18 @@ async fn attach(
     host: Host,
 ) -> anyhow::Result<Vec<String>> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
-    let mut kept = if !inherit && (host == Host::Submitter || job.artifacts.is_empty()) {
-        Vec::new()
-    } else if job.artifacts.is_empty() {
-        find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default()
-    } else {
-        job.artifacts.clone()
+    Box::pin(python::ensure_supported(client, &job)).await?;
+    let files = match host {
+        Host::Submitter => python::add_local_files(&job, files)?,
+        Host::Server => Vec::new(),
     };
+    let files = files.as_slice();
+
+    let mut kept = if inherit || host == Host::Server { job.artifacts.clone() } else { Vec::new() };
+    // A client lists the Python files by itself, which is no decision about the other files.
+    if inherit && job.artifacts.iter().all(|artifact| python::is_python_file(&job, artifact)) {
+        kept.extend(list_inherited(client, &job).await?);
+    }
     kept.retain(|old| !files.iter().any(|file| file.name == old.name || is_same_file(old, &file.path)));
 
     let names = kept.iter().map(|old| old.name.as_str()).chain(files.iter().map(|file| file.name.as_str()));
@@ -90,10 +95,11 @@ async fn attach(
         all.push(artifact);
     }
     all.sort_by(|left, right| left.name.cmp(&right.name));
+    python::bind_uploads(&job, &mut all)?;
 
     for artifact in &mut all {
         // A user's program may open any file in its sandbox.
-        if !bind(&job, artifact, host)? && job.binary.is_none() {
+        if !bind(&job, artifact, host)? && job.binary.is_none() && job.python.is_none() {
             messages.push(format!("warning: no path in the job names the uploaded file {}", artifact.name));
         }
     }
@@ -102,6 +108,15 @@ async fn attach(
         set_key(spec, "artifacts", Value::Array(all.iter().map(JobArtifact::to_toml).collect()))?;
     }
     Ok(messages)
+}
+
+/// Returns the files of the previous submission, except those that `job` lists and Python files that it no longer has.
+async fn list_inherited(client: &Client, job: &Job) -> anyhow::Result<Vec<JobArtifact>> {
+    let Some(previous) = find_previous(client, &job.name).await? else { return Ok(Vec::new()) };
+    let mut inherited = previous.artifacts.clone();
+    inherited.retain(|old| job.artifacts.iter().all(|listed| listed.name != old.name));
+    inherited.retain(|old| !python::is_python_file(&previous, old) || python::is_python_file(job, old));
+    Ok(inherited)
 }
 
 /// Returns the job as it was last submitted, if this version can read it.

@@ -52,6 +52,7 @@ pub const KEYS: KeyGroup = KeyGroup {
         Key::table("source").members(&[source::KEYS]).required(),
         Key::table("tables.*").members(&[join::TABLE_KEYS]),
         Key::tables("operators", MAX_OPERATORS).members(&[OPERATOR_KEYS]),
+        Key::table("python").members(&[call::python::KEYS]),
         Key::table("deduplicate").members(&[deduplicate::KEYS]),
         Key::table("window").members(&[window::KEYS]),
         Key::table("aggregate").members(&[aggregate::KEYS]),

@@ -194,6 +194,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     }
 
     let supervision = root.section("supervision", restart::read_one_for_one);
+    let python = call::python::PythonModule::read(&mut root, &source, &operators).map(Box::new);
     let binary = call::read_binary(&mut root);
     let artifacts = JobArtifact::read_all(&mut root);
     let adopts_rules = Rules::read(&mut root);
@@ -222,6 +223,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         binary,
         artifacts,
         functions: FunctionRegistry::default(),
+        python,
         wal_client: Default::default(),
         rules,
         adopts_rules,

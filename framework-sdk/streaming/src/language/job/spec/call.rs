@@ -1,6 +1,8 @@
 //! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
 //! the job.
 
+pub(crate) mod python;
+
 use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_proto::artifact::URI_PREFIX;
 
@@ -14,7 +16,7 @@ use crate::language::value::{Column, Type};
 pub(crate) const KEYS: KeyGroup = KeyGroup {
     reference: "operators",
     keys: &[
-        Key::text("call").about("Name of a user-defined function"),
+        Key::text("call").about("Name of a user-defined function, in [Python](#python) or Rust"),
         Key::table("columns")
             .default_note("required with `call`")
             .about("1 to 1,024 output columns, as `{ word = \"text\" }`; output is in name order"),
@@ -62,6 +64,11 @@ pub(crate) fn read_binary(root: &mut Section<'_>) -> Option<String> {
 }
 
 impl Job {
+    /// Returns whether the job's `call` operators name Python functions.
+    pub fn uses_python(&self) -> bool {
+        self.python.is_some()
+    }
+
     /// Binds the job to the functions of a program.
     pub(crate) fn with_functions(self, functions: &FunctionRegistry) -> Result<Self, JobError> {
         let job = Self { functions: functions.clone(), ..self };
@@ -71,6 +78,11 @@ impl Job {
 
     /// Checks that every function that the job calls is defined, with matching input and output columns.
     pub(crate) fn validate_functions(&self) -> Result<(), JobError> {
+        // Python functions are known only once their file has run.
+        if self.uses_python() {
+            return Ok(());
+        }
+
         let mut columns = self.source.columns.clone();
         let mut problems = Vec::new();
         for (index, operator) in self.operators.iter().enumerate() {

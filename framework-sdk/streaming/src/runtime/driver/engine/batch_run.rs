@@ -334,6 +334,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             moved: BTreeMap::new(),
             tables: self.extension.absences.list_tables(),
             sends_keys: false,
+            isolates_calls: false,
             stamps_changes: self.setup.job.stamps_changes(),
             max_embedded_bytes: self.find_max_embedded_bytes(plan),
             heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),

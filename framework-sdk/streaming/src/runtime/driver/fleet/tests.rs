@@ -13,6 +13,19 @@ fn names(targets: Vec<KillTarget>) -> Vec<String> {
 }
 
 #[test]
+fn an_agent_without_python_is_avoided_and_reported_until_another_takes_over() {
+    let mut fleet = Fleet::new("job", 1, 1);
+    fleet.on_unfit(0, "a1", "no python3".to_owned());
+    assert!(!fleet.may_launch_on(1, "a1") && fleet.known_agents().contains("a1"));
+    assert!(fleet.may_launch_on(1, "a2") && fleet.may_launch_on(UNFIT_EXCLUSION_MS, "a1"));
+    assert_eq!(fleet.describe_unfit(1), Some("no python3"));
+
+    let task = fleet.launch(1, Some("a2".into()));
+    connect(&mut fleet, 2, &[&task]);
+    assert_eq!(fleet.describe_unfit(2), None);
+}
+
+#[test]
 fn a_fleet_is_settled_only_while_all_of_its_executors_work() {
     let mut fleet = Fleet::new("job", 1, 1);
     assert!(!fleet.is_settled(), "missing");

@@ -106,7 +106,12 @@ async fn receive(
         if let Some(attempt) = message.find_attempt() {
             connected.set_failed(
                 id,
-                matches!(message, FromExecutor::Failed { .. } | FromExecutor::Stalled { .. }),
+                matches!(
+                    message,
+                    FromExecutor::Failed { .. }
+                        | FromExecutor::PythonFailed { .. }
+                        | FromExecutor::Stalled { .. }
+                ),
             );
             connected.end_attempt(id, attempt);
         }
@@ -129,6 +134,9 @@ async fn receive(
             FromExecutor::Done { done } => PoolEvent::Done { connection: id, result: Box::new(done) },
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }
+            }
+            FromExecutor::PythonFailed { attempt, failure } => {
+                PoolEvent::PythonFailed { connection: id, attempt, failure }
             }
             FromExecutor::Stalled { attempt, reason } => {
                 PoolEvent::Stalled { connection: id, attempt, reason }

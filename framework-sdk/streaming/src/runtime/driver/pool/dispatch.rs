@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::ConnectionId;
 use crate::language::job::RestartPolicy;
 use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
+use crate::runtime::python::{MAX_ATTEMPTS, describe_last_fault};
 use crate::runtime::receiver::{ComponentError, RestartDecision, RestartTracker};
 
 /// The batch fails once this many executors have been killed while running the same slot.
@@ -60,6 +61,9 @@ struct Slot {
     lost: BTreeSet<String>,
     /// Number of executors that were killed while running this slot.
     killed: u32,
+    python_faults: u32,
+    /// Until then, the slot waits for an executor other than `avoid` even if all those are busy.
+    avoid_until_ms: u64,
     stall: Option<Stall>,
     result: Option<SlotResult>,
 }
@@ -83,6 +87,8 @@ impl Slot {
             avoid: None,
             lost,
             killed: 0,
+            python_faults: 0,
+            avoid_until_ms: 0,
             stall: None,
             result: None,
         }
@@ -173,7 +179,10 @@ impl SlotScheduler {
                         Phase::Held { .. } => false,
                         Phase::Finishing => exceeds(straggler_ms),
                     };
-                    is_slow && awaited.count() < MAX_CONCURRENT_ATTEMPTS
+                    // Second attempts on one bad host would use up those of a slot that is only slow.
+                    is_slow
+                        && awaited.count() < MAX_CONCURRENT_ATTEMPTS
+                        && slot.python_faults + 1 < MAX_ATTEMPTS
                 }
             };
             if !needs_attempt || slot.stall.as_ref().is_some_and(|stall| now_ms < stall.retry_at_ms) {
@@ -182,8 +191,10 @@ impl SlotScheduler {
 
             // Never two attempts on one executor, and preferably not the executor of the last failure.
             let elsewhere = |id: &ConnectionId| slot.running.iter().all(|attempt| attempt.connection != *id);
-            let Some(connection) = least_loaded(capacity, |id| elsewhere(id) && slot.avoid != Some(*id))
-                .or_else(|| least_loaded(capacity, elsewhere))
+            let is_preferred = |id: &ConnectionId| elsewhere(id) && slot.avoid != Some(*id);
+            let waits = now_ms < slot.avoid_until_ms && capacity.keys().any(is_preferred);
+            let Some(connection) = least_loaded(capacity, is_preferred)
+                .or_else(|| least_loaded(capacity, |id| !waits && elsewhere(id)))
             else {
                 continue;
             };
@@ -273,6 +284,31 @@ impl SlotScheduler {
             RestartDecision::Escalate => Err(failure),
             RestartDecision::Stop => Err(SlotFailure::fatal(failure.message)),
         }
+    }
+
+    /// Records an attempt whose Python process has failed. The restart policy does not apply: its window would let a
+    /// hang repeat forever. Even a file that does not load is tried again, because only one host may lack a package.
+    ///
+    /// # Errors
+    /// If that has happened too often with the same slot.
+    pub(super) fn on_python_failed(
+        &mut self,
+        now_ms: u64,
+        attempt: &str,
+        failure: SlotFailure,
+    ) -> Result<(), SlotFailure> {
+        let found = self.slots.iter_mut().find(|slot| slot.running.iter().any(|a| a.id == attempt));
+        let Some(slot) = found else { return Ok(()) };
+
+        slot.avoid = slot.running.iter().find(|a| a.id == attempt).map(|a| a.connection);
+        slot.avoid_until_ms = now_ms + self.slot_timeout_ms;
+        slot.running.retain(|a| a.id != attempt);
+        slot.last_failure = Some(failure.message.clone());
+        slot.stall = None;
+        slot.task.isolates_calls |= failure.transient;
+
+        slot.python_faults += 1;
+        if slot.python_faults < MAX_ATTEMPTS { Ok(()) } else { Err(describe_last_fault(failure)) }
     }
 
     /// Records an attempt that needs a schema which the registry does not provide. This does not count as a failure.
@@ -619,6 +655,19 @@ mod tests {
 
         assert_eq!(fixture.assign(59_800, &[(B, 1)]), starts(&[(2, 1, "t5")]));
         assert_eq!(fixture.scheduler.on_other_keys("t5"), Err(SlotFailure::other_keys(1, 1)));
+    }
+
+    #[test]
+    fn python_faults_are_retried_elsewhere_and_bounded_however_slow_they_are() {
+        let mut fixture = Fixture::new(1);
+        for n in 1..=MAX_ATTEMPTS {
+            let now_ms = u64::from(n) * 3_600_000;
+            assert_eq!(fixture.assign(now_ms, &[(A, 1), (B, 0)]).len(), 1);
+            let result =
+                fixture.scheduler.on_python_failed(now_ms, &format!("t{n}"), SlotFailure::transient("hang"));
+            assert_eq!(result.is_err_and(|failure| !failure.transient), n == MAX_ATTEMPTS);
+            assert!(fixture.assign(now_ms, &[(A, 1), (B, 0)]).is_empty(), "it waits for the other executor");
+        }
     }
 
     #[test]

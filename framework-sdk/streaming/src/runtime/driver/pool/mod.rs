@@ -52,6 +52,7 @@ pub(crate) enum PoolEvent {
     Keys { connection: ConnectionId, attempt: String, keys: Bytes },
     Done { connection: ConnectionId, result: Box<SlotResult> },
     Failed { connection: ConnectionId, attempt: String, failure: SlotFailure },
+    PythonFailed { connection: ConnectionId, attempt: String, failure: SlotFailure },
     Stalled { connection: ConnectionId, attempt: String, reason: String },
     Killed { executor: String, reason: String },
 }

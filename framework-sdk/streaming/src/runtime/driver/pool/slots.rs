@@ -256,6 +256,18 @@ impl<P: Probe> PoolSlots<P> {
                 }
                 scheduler.on_failed(self.now_ms(), &attempt, failure)?;
             }
+            PoolEvent::PythonFailed { connection, attempt, failure } => {
+                if let Some(executor) = self.executors.get_mut(&connection) {
+                    executor.running.remove(&attempt);
+                    warn!(
+                        executor = executor.name,
+                        batch,
+                        failure = failure.message,
+                        "Python failed in a slot"
+                    );
+                }
+                scheduler.on_python_failed(self.now_ms(), &attempt, failure)?;
+            }
             PoolEvent::Stalled { connection, attempt, reason } => {
                 if let Some(executor) = self.executors.get_mut(&connection) {
                     executor.running.remove(&attempt);

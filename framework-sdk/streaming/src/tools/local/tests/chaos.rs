@@ -15,6 +15,7 @@ mod final_rows;
 mod live;
 mod mirror;
 mod objects;
+mod python;
 mod schemas;
 mod sinks;
 mod stale_publisher;

@@ -121,6 +121,9 @@ pub(in crate::language::job::expr) fn resolve(
     Err(ParseError(format!("expected {}, but {}", forms.collect::<Vec<_>>().join(" or "), mismatch.detail)))
 }
 
+const OWN_FUNCTION_HINT: &str =
+    "; a function of your own, in Python or Rust, needs an [[operators]] entry with `call`, and no `sql`";
+
 fn describe_unknown(name: &str) -> ParseError {
     let names =
         list_functions().flat_map(|function| function.names.iter().copied()).filter(|name| is_name(name));
@@ -136,7 +139,9 @@ fn describe_unknown(name: &str) -> ParseError {
             "`{name}` returns several rows, so it belongs in FROM, in a SELECT list, or in an `unnest` operator"
         )
     } else {
-        format!("unknown function `{name}`{}", suggest_name(name, names))
+        let suggestion = suggest_name(name, names);
+        let remedy = if suggestion.is_empty() { OWN_FUNCTION_HINT } else { &suggestion };
+        format!("unknown function `{name}`{remedy}")
     })
 }
 

@@ -1,0 +1,97 @@
+//! The files of `[python]` in a submission. They are uploaded like any other, so new code makes a new specification.
+
+use tepui_sdk::artifacts::LocalFile;
+use tepui_sdk::operator::Client;
+
+use super::{SubmitConflict, find_previous};
+use crate::language::job::{Job, JobArtifact, JobError};
+use crate::tools::queries::empty_if_refused;
+
+/// The versions of the agents whose drivers and executors do not know `[python]`.
+const OLD_VERSION_PREFIXES: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+
+/// Returns the files of `[python]` on this host, except those that the job lists as uploaded.
+///
+/// # Errors
+/// If one is not a readable file.
+pub fn list_python_files(job: &Job) -> Result<Vec<LocalFile>, JobError> {
+    let Some(module) = &job.python else { return Ok(Vec::new()) };
+    let mut files = Vec::new();
+    for (key, name) in module.list_uploads() {
+        if job.artifacts.iter().all(|artifact| artifact.name != name) {
+            let file = LocalFile::named(module.path.with_file_name(name), name);
+            files.push(file.map_err(|error| JobError::single(key, error.to_string()))?);
+        }
+    }
+    Ok(files)
+}
+
+/// Returns `files` and those of `[python]`, each once.
+pub(super) fn add_local_files(job: &Job, files: &[LocalFile]) -> Result<Vec<LocalFile>, JobError> {
+    let is_same = |left: &LocalFile, right: &LocalFile| {
+        left.name == right.name && left.path.canonicalize().ok() == right.path.canonicalize().ok()
+    };
+
+    let mut all = list_python_files(job)?;
+    all.retain(|own| !files.iter().any(|file| is_same(own, file)));
+    all.extend_from_slice(files);
+    Ok(all)
+}
+
+/// Returns whether `[python]` names this upload.
+pub(super) fn is_python_file(job: &Job, artifact: &JobArtifact) -> bool {
+    job.python.iter().flat_map(|module| module.list_uploads()).any(|(_, name)| name == artifact.name)
+}
+
+/// Checks that `artifacts` has all files of `[python]`, and makes `python.path` read the uploaded copy.
+pub(super) fn bind_uploads(job: &Job, artifacts: &mut [JobArtifact]) -> Result<(), JobError> {
+    let Some(module) = &job.python else { return Ok(()) };
+    for (key, name) in module.list_uploads() {
+        let Some(artifact) = artifacts.iter_mut().find(|artifact| artifact.name == name) else {
+            let message =
+                format!("{name} is not uploaded; upload it, and list it in `artifacts` under that name");
+            return Err(JobError::single(key, message));
+        };
+
+        let path = module.path.with_file_name(name);
+        if !artifact.has_path(&path) {
+            artifact.paths.push(path);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the names of the Python files on this host that the job on the cluster has with other content, or lacks.
+pub(crate) async fn list_changed_code(client: &Client, job: &Job) -> anyhow::Result<Vec<String>> {
+    let files = list_python_files(job)?;
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let uploads = find_previous(client, &job.name).await?.map(|job| job.artifacts).unwrap_or_default();
+    let mut changed = Vec::new();
+    for file in files {
+        let id = file.hash().await?.0;
+        if !uploads.iter().any(|upload| upload.name == file.name && upload.id == id) {
+            changed.push(file.name);
+        }
+    }
+    Ok(changed)
+}
+
+/// Refuses a Python job while an agent could not parse it. A user who may not list the agents is not held up.
+pub(super) async fn ensure_supported(client: &Client, job: &Job) -> anyhow::Result<()> {
+    if job.python.is_none() {
+        return Ok(());
+    }
+
+    for agent in empty_if_refused(client.get_agents().await)?.agents {
+        if agent.active() && OLD_VERSION_PREFIXES.iter().any(|prefix| agent.version().starts_with(prefix)) {
+            let host = agent.agent_info.as_ref().map_or("", |info| info.hostname());
+            let message =
+                format!("Python functions need 0.4.0, but the agent on {host} is older; upgrade all agents");
+            return Err(SubmitConflict::new("python", message).into());
+        }
+    }
+    Ok(())
+}
