@@ -57,7 +57,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 48] = [
+pub const BENCHMARKS: [(&str, &str); 49] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -95,6 +95,7 @@ pub const BENCHMARKS: [(&str, &str); 48] = [
     ("short-tasks", "short-tasks"),
     ("job-memory", "job-memory"),
     ("python-jobs", "python-jobs"),
+    ("python-stream", "python-stream"),
     ("volumes", "volumes"),
     ("kafka", "kafka"),
     ("nexmark", "nexmark"),
@@ -162,6 +163,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
         "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
         "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
+        "python-stream" => run_blocking(settings, streaming::python_stream::compare).await??,
         "volumes" => Box::pin(volumes::compare(settings)).await?,
         "kafka" => streaming::inputs::kafka(settings).await?,
         "receivers" => streaming::inputs::receivers(settings).await?,

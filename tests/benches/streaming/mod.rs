@@ -5,6 +5,7 @@ pub(super) mod hosts;
 pub(super) mod inputs;
 pub(super) mod latency;
 pub(super) mod nexmark;
+pub(super) mod python_stream;
 pub(super) mod recovery;
 pub(super) mod stream_scale;
 pub(super) mod streams;

@@ -17,6 +17,7 @@ const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
 const MANUAL_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
 const QUICK_START: &str = "quickstart.md";
+const PYTHON_GUIDE: &str = "guides/python-stream.md";
 const SERVICE_GUIDE: &str = "guides/service.md";
 const BATCH_GUIDES: [&str; 6] = [
     "reference/json-and-editors.md",
@@ -65,6 +66,14 @@ async fn the_batch_and_backup_guides_print_what_they_show() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_python_stream_guide_prints_what_it_shows() -> Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+    follow_guides(harness::options(TEPUI, 1, 2), &[PYTHON_GUIDE]).await
+}
+
+#[tokio::test]
 async fn the_stream_guides_print_what_they_show() -> Result<()> {
     let mut options = harness::stable_options(TEPUI, 3, 2);
     // The guides show generations, so a stall must not replace a driver.
@@ -74,7 +83,7 @@ async fn the_stream_guides_print_what_they_show() -> Result<()> {
 
 #[test]
 fn every_page_with_a_console_block_is_followed() -> Result<()> {
-    let followed = [&[QUICK_START, SERVICE_GUIDE][..], &BATCH_GUIDES, &STREAM_GUIDES].concat();
+    let followed = [&[QUICK_START, PYTHON_GUIDE, SERVICE_GUIDE][..], &BATCH_GUIDES, &STREAM_GUIDES].concat();
     let mut pending = vec![Path::new(MANUAL_DIR).to_owned()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
