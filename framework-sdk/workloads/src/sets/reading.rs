@@ -8,7 +8,7 @@ use tepui_jobs::job_file::JobFile;
 use tepui_proto::artifact::ArtifactId;
 use tepui_streaming::Job;
 use tepui_streaming::job::{decode_job_text, read_job_text};
-use tepui_streaming::submit::driver_spec;
+use tepui_streaming::submit::{driver_spec, list_python_files};
 
 use super::failures::{FileFailures, concerns_all_files};
 use super::order;
@@ -172,6 +172,7 @@ fn read_file(path: &Path, notices: &Notices) -> Result<Option<Workload>> {
 
     let job = file.parse_stream()?;
     driver_spec(&job)?;
+    list_python_files(&job)?;
     Ok(Some(Workload::Stream(Box::new(job), None)))
 }
 

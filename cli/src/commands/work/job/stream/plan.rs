@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tepui_streaming::Job;
-use tepui_streaming::submit::driver_spec;
+use tepui_streaming::submit::{driver_spec, list_python_files};
 use tepui_workloads::streams::{self, HostOptions, Replacement, StreamSource};
 
 use super::change::refuse_job_flags;
@@ -12,6 +12,7 @@ use crate::output::{self, Format};
 pub(crate) fn validate(job: &Job, uploads: &UploadFlags, format: Format) -> anyhow::Result<()> {
     uploads.parse_for_stream()?;
     driver_spec(job)?;
+    list_python_files(job)?;
 
     let guarantee = job.guarantee().to_string();
     let result = json!({"kind": "stream", "name": job.name, "guarantee": guarantee});
