@@ -3,11 +3,11 @@
 mod page;
 mod terminal;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use tepui::cluster::Options;
 use tepui_testkit::{Prerequisite, require, reserve_port};
 use tepui_tests::harness::{self, TestBed};
 
@@ -17,28 +17,28 @@ const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
 const MANUAL_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
 const QUICK_START: &str = "quickstart.md";
-const PYTHON_GUIDE: &str = "guides/python-stream.md";
-const SERVICE_GUIDE: &str = "guides/service.md";
-const BATCH_GUIDES: [&str; 6] = [
-    "reference/json-and-editors.md",
-    "guides/backup.md",
-    "guides/command.md",
-    "guides/batch.md",
-    "guides/schedule.md",
-    "guides/pipeline.md",
-];
-/// The last one kills a master.
-const STREAM_GUIDES: [&str; 4] =
-    ["guides/sql.md", "streaming/tutorial.md", "guides/savepoint.md", "guides/failure.md"];
+const PYTHON_GUIDES: [&str; 2] = ["guides/service.md", "guides/python-stream.md"];
+/// What a reader also submits to the same cluster, and other tests run.
+const OTHER_WORK: [&str; 4] =
+    ["operations/deploy.md", "python/streams.md", "../examples/events.toml", "../examples/stack/events.toml"];
 
-/// Follows the guides in turn on one cluster, which stands in for that of the quick start.
-async fn follow_guides(options: Options, pages: &[&str]) -> Result<()> {
-    let mut started = harness::start(options).await?;
-    for page in pages {
-        let dir = started.cluster.dir().join(page.trim_end_matches(".md"));
-        Terminal::open(&dir, Some(&mut started.cluster))?.follow_guide(page).await?;
+fn read_page(page: &str) -> Result<String> {
+    Ok(fs::read_to_string(Path::new(MANUAL_DIR).join(page))?)
+}
+
+/// Returns the pages with commands that follow the quick start, in the order of the manual.
+fn list_guides() -> Result<Vec<String>> {
+    let mut guides = Vec::new();
+    for line in read_page("SUMMARY.md")?.lines() {
+        let Some((_, link)) = line.split_once("](") else { continue };
+        let page = link.trim_end_matches(')');
+        if page.ends_with(".md") && page != QUICK_START && read_page(page)?.contains("\n```console\n") {
+            guides.push(page.to_owned());
+        }
     }
-    Ok(())
+
+    assert!(guides.len() >= 12, "{guides:?}");
+    Ok(guides)
 }
 
 #[tokio::test]
@@ -49,51 +49,36 @@ async fn the_quick_start_prints_what_it_shows() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_service_guide_prints_what_it_shows() -> Result<()> {
-    if !require(Prerequisite::Python) {
-        return Ok(());
-    }
-
-    // The instances listen, so they cannot have the ports that the agents of other tests offer.
-    let ports: Vec<String> = (0..8).map(|_| reserve_port()).map(|port| format!("{port}-{port}")).collect();
-    let resources = format!("cpus:2;mem:2048;disk:4096;ports:[{}]", ports.join(","));
-    follow_guides(Options { resources, ..harness::options(TEPUI, 1, 1) }, &[SERVICE_GUIDE]).await
-}
-
-#[tokio::test]
-async fn the_batch_and_backup_guides_print_what_they_show() -> Result<()> {
-    follow_guides(harness::options(TEPUI, 1, 2), &BATCH_GUIDES).await
-}
-
-#[tokio::test]
-async fn the_python_stream_guide_prints_what_it_shows() -> Result<()> {
-    if !require(Prerequisite::Python) {
-        return Ok(());
-    }
-    follow_guides(harness::options(TEPUI, 1, 2), &[PYTHON_GUIDE]).await
-}
-
-#[tokio::test]
-async fn the_stream_guides_print_what_they_show() -> Result<()> {
+async fn the_guides_print_what_they_show_one_after_another_on_one_cluster() -> Result<()> {
     let mut options = harness::stable_options(TEPUI, 3, 2);
     // The guides show generations, so a stall must not replace a driver.
     options.master_args.push("--suspicion-timeout=10s".to_owned());
-    follow_guides(options, &STREAM_GUIDES).await
+    // Instances listen, so they cannot have the ports that the agents of other tests offer.
+    for _ in 0..options.agents {
+        let ports: Vec<_> = (0..8).map(|_| format!("{0}-{0}", reserve_port())).collect();
+        let resources = format!("cpus:2;mem:2048;disk:4096;ports:[{}]", ports.join(","));
+        options.agent_variants.push((resources, Vec::new()));
+    }
+
+    let mut started = harness::start(options).await?;
+    for page in list_guides()? {
+        if PYTHON_GUIDES.contains(&page.as_str()) && !require(Prerequisite::Python) {
+            continue;
+        }
+        let dir = started.cluster.dir().join(page.trim_end_matches(".md"));
+        Terminal::open(&dir, Some(&mut started.cluster))?.follow_guide(&page).await?;
+    }
+    Ok(())
 }
 
 #[test]
-fn every_page_with_a_console_block_is_followed() -> Result<()> {
-    let followed = [&[QUICK_START, PYTHON_GUIDE, SERVICE_GUIDE][..], &BATCH_GUIDES, &STREAM_GUIDES].concat();
-    let mut pending = vec![Path::new(MANUAL_DIR).to_owned()];
-    while let Some(path) = pending.pop() {
-        if path.is_dir() {
-            for entry in fs::read_dir(&path)? {
-                pending.push(entry?.path());
-            }
-        } else if path.extension().is_some_and(|extension| extension == "md") {
-            let is_guide = fs::read_to_string(&path)?.contains("\n```console\n");
-            let is_followed = followed.iter().any(|page| Path::new(MANUAL_DIR).join(page) == path);
-            assert_eq!(is_guide, is_followed, "{}", path.display());
+fn no_two_guides_give_their_work_the_same_name() -> Result<()> {
+    let guides = list_guides()?;
+    let mut pages = BTreeMap::new();
+    for page in guides.iter().map(String::as_str).chain(OTHER_WORK) {
+        for name in read_page(page)?.lines().filter_map(|line| line.trim().strip_prefix("name = ")) {
+            let first = *pages.entry(name.to_owned()).or_insert(page);
+            assert_eq!(first, page, "both use the name {name}");
         }
     }
     Ok(())
