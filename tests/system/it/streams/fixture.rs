@@ -88,7 +88,7 @@ impl SubmittedJob {
     /// machine.
     pub(crate) async fn new(test: &TestCluster, job: Job, points: &[&str]) -> anyhow::Result<Self> {
         let spec = DriverSpec { lease_ms: Some(600_000), ..spec_with_fail_points(&job, points)? };
-        Self::with_spec(test, job, spec).await
+        Box::pin(Self::with_spec(test, job, spec)).await
     }
 
     pub(crate) async fn with_spec(test: &TestCluster, job: Job, spec: DriverSpec) -> anyhow::Result<Self> {
