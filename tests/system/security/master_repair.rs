@@ -176,6 +176,8 @@ async fn a_rotated_key_file_restores_all_backups_and_the_old_one_no_new_backup()
     let master = test.cluster.masters()[0].clone();
     fs::copy(test.cluster.master_dir(0).join("security/sealing.key"), test.cluster.dir().join("1.key"))?;
     set_secret(&test).await?;
+    fs::write(test.cluster.dir().join("url"), format!("http://{master}/health"))?;
+    run(&test, "webhook set idle --role idle --from-file url").await?;
     run(&test, "raft backup before").await?;
 
     let rotate = |old, new| format!("security rotate-key --key-file {old}.key --write-key-file {new}.key");
@@ -202,5 +204,6 @@ async fn a_rotated_key_file_restores_all_backups_and_the_old_one_no_new_backup()
     test.cluster.kill_master(0);
     restart_from(&mut test, "after-newest").await?;
     test.wait_for_agents(1).await?;
+    assert!(run(&test, "webhook list").await?.contains("127.0.0.1"), "the webhook's URL does not open");
     check_secret(&test).await
 }
