@@ -64,7 +64,11 @@ impl AgentClient {
         let request = self.request_directly(reqwest::Method::GET, "/health").await?;
         match request.timeout(2 * CONNECT_TIMEOUT).send().await {
             Err(error) if error.is_connect() => Err(error.without_url()).with_context(|| {
-                format!("send a request to agent {}, directly or through a master", self.address)
+                format!(
+                    "send a request to agent {}, directly or through a master (which needs mode strict or \
+                     --agent-tunnel)",
+                    self.address
+                )
             }),
             _ => Ok(()),
         }

@@ -183,6 +183,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
                 .join(","),
         ),
         ("allow_origin", config.security.allowed_origins.join(",")),
+        ("agent_tunnel", config.security.agent_tunnel.map(|is_open| text(&is_open)).unwrap_or_default()),
         ("max_connections", text(&config.limits.connections)),
         ("max_body_bytes", text(&config.limits.body_bytes)),
         ("max_stream_bytes", text(&config.limits.stream_bytes)),

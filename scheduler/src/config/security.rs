@@ -26,6 +26,8 @@ pub struct SecurityConfig {
     pub plain_clients_from: Vec<IpNet>,
     /// Origins whose web pages may make calls, as browsers write them.
     pub allowed_origins: Vec<String>,
+    /// Whether clients may call agents through this master. By default, they may only in mode `strict`.
+    pub agent_tunnel: Option<bool>,
     pub acls: Option<Arc<Acls>>,
     pub audit_log: Option<PathBuf>,
 }
@@ -40,6 +42,7 @@ impl Default for SecurityConfig {
             operator_certificate: None,
             plain_clients_from: Vec::new(),
             allowed_origins: Vec::new(),
+            agent_tunnel: None,
             acls: None,
             audit_log: None,
         }

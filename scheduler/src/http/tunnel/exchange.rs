@@ -14,6 +14,7 @@ use hyper::{HeaderMap, StatusCode};
 use tepui_http::HttpError;
 use tepui_proto::ids::AgentId;
 use tepui_proto::outcome::ErrorClass;
+use tepui_scheduler_core::registry::SecurityMode;
 use tepui_std_ext::sync::lock;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{Alpn, Expect, Tls};
@@ -60,7 +61,8 @@ struct Hop {
 /// Returns the destination's response.
 ///
 /// # Errors
-/// 502 if the request was not sent, 504 if its outcome is unknown, and 429 if too many are open.
+/// 502 if the request was not sent, 504 if its outcome is unknown, 429 if too many are open, and 403 if the tunnel to
+/// agents is closed.
 pub(crate) async fn send(
     app: &App,
     caller: &Caller,
@@ -135,6 +137,13 @@ fn find_master(app: &App, caller: &Caller, address: &str, head: &Parts) -> Resul
 }
 
 fn find_agent(app: &App, caller: &Caller, id: &str, head: &Parts) -> Result<Hop, HttpError> {
+    // In any other mode, a firewall may be all that protects an agent.
+    let is_strict = app.security.mode(&app.applied_state.latest().registry) == SecurityMode::Strict;
+    if !app.security.config().security.agent_tunnel.unwrap_or(is_strict) {
+        let reason = "this master passes no requests on to agents; see its --agent-tunnel";
+        return Err(HttpError::new(StatusCode::FORBIDDEN, reason));
+    }
+
     let access = proxy::prepare_agent_access(app, caller, &AgentId::from(id), head);
     let access = access.map_err(|error| match error.status() {
         StatusCode::TEMPORARY_REDIRECT => not_sent(format!("agent '{id}' has no valid certificate")),

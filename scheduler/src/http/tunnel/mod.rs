@@ -1,7 +1,7 @@
 //! Tunnel, `/tepui/v1/tunnel/…`: passes a request to another master or to an agent, for a client that reaches only
 //! this master.
 //!
-//! It grants nothing. The destination is a member or a registered agent, and authorizes the request itself. No
+//! The destination is a member or a registered agent, and authorizes the request itself. No
 //! certificate or secret of this master goes with it. Bodies are streamed in both directions, at the receiver's pace.
 
 mod destination;

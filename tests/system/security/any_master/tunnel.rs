@@ -5,9 +5,10 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::sched::{CloneFlags, unshare};
 use reqwest::Method;
+use serde_json::{Value, json};
 use tepui::cluster::Options;
 use tepui_tests::chaos::isolation;
 use tepui_tests::harness::{self, WAIT_TIMEOUT};
@@ -16,7 +17,7 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use super::{Client, expect};
-use crate::harness::{TEPUI, User, run, task_user};
+use crate::harness::{TEPUI, User, https, run, task_user};
 
 /// Exists only in the laptop's network namespace.
 const FORWARDED: &str = "127.0.0.1:1050";
@@ -36,6 +37,22 @@ pub(super) async fn check_guards(client: &Client, leader: usize, standby: usize)
     other.set_nonblocking(true)?;
     expect(502, get(&format!("/tepui/v1/tunnel/master/{}/health", other.local_addr()?))).await?;
     ensure!(other.accept().is_err(), "the master connected to a server that is not a member");
+    Ok(())
+}
+
+#[tokio::test]
+async fn agents_that_do_not_authenticate_are_reached_only_with_the_flag() -> Result<()> {
+    for (flag, status) in [(None, 403), (Some("--agent-tunnel"), 200)] {
+        let mut options = harness::stable_options(TEPUI, 1, 1);
+        options.master_args.extend(flag.map(str::to_owned));
+        let test = harness::start(options).await?;
+        let master = test.cluster.url(&test.cluster.masters()[0]);
+
+        let agents: Value = https()?.get(format!("{master}/slaves")).send().await?.json().await?;
+        let id = agents["slaves"][0]["id"].as_str().context("no agent is registered")?;
+        let call = https()?.post(format!("{master}/tepui/v1/tunnel/agent/{id}/api/v1"));
+        expect(status, call.json(&json!({ "type": "GET_HEALTH" }))).await?;
+    }
     Ok(())
 }
 

@@ -43,6 +43,9 @@ pub(super) struct SecurityArgs {
     /// Origins whose web pages may make calls from a browser, such as `https://tools.example.com`.
     #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',', value_parser = parse_origin)]
     allow_origin: Vec<String>,
+    /// Pass exec, attach and other calls on to agents that a client cannot reach [default: only in mode strict].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    agent_tunnel: Option<bool>,
     /// Authorization rules: Mesos' ACLs as JSON, or a file that contains them.
     #[arg(long, value_name = "JSON|FILE")]
     acls: Option<String>,
@@ -76,6 +79,7 @@ impl SecurityArgs {
             operator_certificate: self.tls_cert.clone().zip(self.tls_key.clone()),
             plain_clients_from: self.plain_clients_from.clone(),
             allowed_origins: self.allow_origin.clone(),
+            agent_tunnel: self.agent_tunnel,
             acls: self.acls.as_deref().map(load_acls).transpose()?.map(Arc::new),
             audit_log: self.audit_log.clone(),
         };
