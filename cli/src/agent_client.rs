@@ -52,7 +52,7 @@ impl AgentClient {
         path: &str,
     ) -> anyhow::Result<reqwest::RequestBuilder> {
         let transport = self.masters.transport();
-        let find = || Box::pin(transport.find_tunnel_to_agent(&self.agent_id, self.probe()));
+        let find = || Box::pin(transport.find_tunnel_to_agent(&self.agent_id, &self.address, self.probe()));
         match self.tunnel.get_or_try_init(find).await? {
             Some(base) => Ok(transport.request_through(base, method, path)),
             None => self.request_directly(method, path).await,

@@ -12,6 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_std_ext::sync::lock;
+use tepui_tls::resolver;
 use tokio::time::{Instant, sleep};
 
 use super::{SendError, Transport, TransportError, read_response};
@@ -19,8 +20,8 @@ use crate::master_detector::authority;
 
 /// How long a server's own address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(150);
-/// Above the time for connecting, both of this client and of a master.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Above the time for connecting, and below that after which the detector calls the outcome of a request unknown.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// A route through an entrance is then chosen again, because a master that hangs causes no error.
 const ENTRANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// More than any real cluster has masters.
@@ -61,15 +62,16 @@ impl RouteTable {
 }
 
 impl Transport {
-    /// Returns the base for [`Self::request_through`] if a master reaches the agent before the check `direct` does.
+    /// Returns the base for [`Self::request_through`] if a master reaches the agent and the check `direct` does not.
     /// Not a stable interface.
     #[doc(hidden)]
     pub async fn find_tunnel_to_agent<E>(
         &self,
         agent_id: &str,
+        address: &str,
         direct: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<String>, E> {
-        self.choose_route(self.list_bases("agent", agent_id), direct).await
+        self.choose_route(address, self.list_bases("agent", agent_id), direct).await
     }
 
     /// Starts a request through the tunnel, with this client's credentials. Not a stable interface.
@@ -106,7 +108,7 @@ impl Transport {
             return Ok(None);
         }
 
-        let base = Box::pin(self.choose_route(bases, self.probe_directly(address))).await?;
+        let base = Box::pin(self.choose_route(address, bases, self.probe_directly(address))).await?;
         routes.record(address, base.clone());
         Ok(base)
     }
@@ -139,31 +141,48 @@ impl Transport {
         others.map(|entrance| format!("{entrance}/tepui/v1/tunnel/{kind}/{name}")).collect()
     }
 
-    /// Returns the first route that works, or else the error of the direct one.
+    /// Returns a route that works, or else the error of the direct one. A server that is only slow or far away is
+    /// reached directly, because a session through an entrance ends with that master.
     async fn choose_route<E>(
         &self,
+        address: &str,
         bases: Vec<String>,
         direct: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<String>, E> {
         let head_start = if self.uses_tunnel() { Duration::ZERO } else { HEAD_START };
+        let mut direct = Box::pin(direct);
         let mut search = Box::pin(self.probe_bases(bases));
-        let delayed_search = async {
+        let mut delayed_search = Box::pin(async {
             sleep(head_start).await;
             search.as_mut().await
-        };
+        });
 
-        let mut direct = Box::pin(direct);
-        let result = tokio::select! {
-            biased;
-            result = &mut direct => result,
-            found = delayed_search => {
-                return if found.is_some() { Ok(found) } else { direct.await.map(|()| None) };
+        // This takes one round trip, where `direct` takes several. Most checks end before it starts.
+        let mut connecting = Box::pin(async {
+            sleep(head_start / 3).await;
+            resolver::connect(address).await.is_ok()
+        });
+        let mut accepts_connections = None;
+
+        let error = loop {
+            tokio::select! {
+                biased;
+                result = &mut direct => match result {
+                    Ok(()) => return Ok(None),
+                    Err(error) => break error,
+                },
+                accepts = &mut connecting, if accepts_connections.is_none() => accepts_connections = Some(accepts),
+                found = &mut delayed_search => {
+                    if found.is_some() && accepts_connections != Some(true) {
+                        return Ok(found);
+                    }
+                    return direct.await.map(|()| None).or_else(|error| found.map(Some).ok_or(error));
+                }
             }
         };
-        match result {
-            Ok(()) => Ok(None),
-            Err(error) => search.await.map(Some).ok_or(error),
-        }
+
+        drop(delayed_search);
+        search.await.map(Some).ok_or(error)
     }
 
     /// A master that accepts the connection counts as reachable, however slow it is.
