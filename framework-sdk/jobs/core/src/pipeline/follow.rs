@@ -43,6 +43,10 @@ impl JobScheduler {
             return;
         }
 
+        if job.times.followed.is_none() {
+            cancel_single_run(job, self.context.now_ms);
+        }
+
         job.edit_times().followed = cursor;
         if let Some(state) = state {
             apply_followed(job, state, self.context.now_ms);
@@ -97,6 +101,20 @@ fn apply_followed(job: &mut StoredJob, state: FollowedState, now_ms: u64) {
         job.note_skip(now_ms, &[], "skipped runs that the followed job no longer lists".to_owned());
     }
     for time_ms in state.new_times {
-        queue::push(job, now_ms, time_ms, RunOrigin::Followed);
+        // The job's former schedule may have begun that run.
+        if !queue::waiting_runs(job).any(|run| run.status.scheduled_at_ms == Some(time_ms)) {
+            queue::push(job, now_ms, time_ms, RunOrigin::Followed);
+        }
     }
+}
+
+/// Stops a run that still waits from when the job had no schedule. The first followed run would repeat it.
+fn cancel_single_run(job: &mut StoredJob, now_ms: u64) {
+    let single = queue::waiting_runs(job).find(|run| run.status.scheduled_at_ms.is_none());
+    let Some(number) = single.map(|run| run.status.run) else { return };
+
+    for run in job.edit().runs.iter_mut().filter(|run| run.status.run == number) {
+        run.canceled = true;
+    }
+    job.log(now_ms, &format!("stopped run {number} before its start: the job now follows every run"));
 }

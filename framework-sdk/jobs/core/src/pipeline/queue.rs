@@ -6,7 +6,7 @@ use crate::job::WaitingReason;
 use crate::placement::STORE_FULL;
 use crate::schedule::OverlapPolicy;
 use crate::storage::job::StoredJob;
-use crate::storage::records::push_bounded;
+use crate::storage::records::{RunRecord, push_bounded};
 use crate::storage::store::LAUNCH_LIMIT_PERCENT;
 use crate::storage::times::{QueuedRun, RunOrigin};
 use crate::tasks::RETRY_INTERVAL_MS;
@@ -15,10 +15,15 @@ use crate::tasks::RETRY_INTERVAL_MS;
 pub(super) const MAX_TRIGGERED_RUNS: usize = 100;
 const MAX_QUEUED_RUNS: usize = 128;
 
+/// Returns the runs that wait for `after`.
+pub(super) fn waiting_runs(job: &StoredJob) -> impl Iterator<Item = &RunRecord> {
+    job.active_runs().filter(|run| !run.released && !run.canceled && !run.aborted)
+}
+
 /// Returns whether the job will run its current version for this time anyway, and has not begun to.
 pub(super) fn is_upcoming(job: &StoredJob, time_ms: u64) -> bool {
-    let mut waiting = job.active_runs().filter(|run| !run.released && !run.canceled && !run.aborted);
-    waiting.any(|run| run.status.scheduled_at_ms == Some(time_ms) && run.version == job.record.version)
+    waiting_runs(job)
+        .any(|run| run.status.scheduled_at_ms == Some(time_ms) && run.version == job.record.version)
         || job.times.queue.iter().any(|run| run.scheduled_at_ms == time_ms)
 }
 

@@ -134,6 +134,19 @@ fn a_follower_reports_the_loss_of_its_job_and_follows_a_new_one_of_that_name() {
 }
 
 #[test]
+fn a_waiting_job_that_becomes_a_follower_runs_once() {
+    for schedule in [None, Some(Schedule::new(EVERY_MINUTE))] {
+        let follower = step("b", FOLLOW_CRON, &["a"]);
+        let mut cluster = start(&[step("a", EVERY_MINUTE, &[]), JobSpec { schedule, ..follower.clone() }]);
+        cluster.go_to_minute(1);
+        cluster.run(&follower);
+
+        cluster.finish_all("a");
+        assert_eq!(cluster.finish_all("b"), ["2027-01-15T08:01:00+00:00"]);
+    }
+}
+
+#[test]
 fn a_follower_needs_a_batch_job_and_no_policies() {
     let mut cluster = start(&[batch("a", 1, 1.0), job("s", JobKind::Service, 1, 1.0)]);
     for spec in [
