@@ -105,6 +105,7 @@ impl Job {
         if store.used_percent() >= HISTORY_LIMIT_PERCENT && self.stored.unsaved.contains(&RecordId::State) {
             self.stored.record.terminated.clear();
             self.stored.record.events.clear();
+            self.stored.drop_old_results();
         }
         if self.is_purged() {
             self.stored.unsaved.extend([RecordId::State, RecordId::Exits, RecordId::Gaps, RecordId::Times]);

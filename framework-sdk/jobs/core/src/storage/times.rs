@@ -13,6 +13,7 @@ use crate::schedule::Schedule;
 
 /// Well above the length of a queue, so that a slow dependent still finds the results of its dependency.
 const MAX_RESULTS: usize = 256;
+const MAX_RESULTS_IN_FULL_STORE: usize = 16;
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TimesRecord {
@@ -180,6 +181,13 @@ impl StoredJob {
         push_bounded(&mut times.results, run.to_result(), MAX_RESULTS);
         if run.status.state == JobState::Succeeded {
             times.succeeded_at_ms = run.status.finished_at_ms;
+        }
+    }
+
+    /// Frees space, so that old results never keep a job from launching.
+    pub(crate) fn drop_old_results(&mut self) {
+        while self.times.results.len() > MAX_RESULTS_IN_FULL_STORE {
+            self.edit_times().results.pop_front();
         }
     }
 

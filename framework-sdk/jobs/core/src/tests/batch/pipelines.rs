@@ -351,3 +351,16 @@ fn a_times_record_of_format_1_is_recovered() {
         (Some(START_MS), "skipped".to_owned())
     );
 }
+
+#[test]
+fn old_results_give_way_in_a_nearly_full_store() {
+    let mut cluster = start(&[step("a", "@daily", &[])]);
+    cluster.trigger("", "a", request(Some("2026-12-01"), Some("2027-01-09"))).unwrap();
+    cluster.finish_all("a");
+    assert_eq!(cluster.time_states("a").len(), 40);
+
+    cluster.registers.insert("other".to_owned(), vec![0; 46 << 20].into());
+    cluster.restart();
+    cluster.trigger("", "a", request(None, None)).unwrap();
+    assert_eq!(cluster.time_states("a").len(), 32);
+}
