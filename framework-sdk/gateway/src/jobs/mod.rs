@@ -52,6 +52,12 @@ const STATE: Parameter = Parameter {
     description: "Lists only jobs in this state.",
     kind: ValueKind::Choice(STATES),
 };
+const FAILED: Parameter = Parameter {
+    name: "failed",
+    description: "Lists only jobs that are in the state `failed` or have a `failed_run`, or only the others. A job \
+                  with a schedule returns to the state `scheduled` after a failure.",
+    kind: ValueKind::Boolean,
+};
 const INDEX: Parameter = Parameter {
     name: "index",
     description: "Selects the tasks of one index. For logs, the default is 0.",
@@ -115,7 +121,7 @@ pub(super) const ROUTES: &[Route] = &[
         id: "list_jobs",
         summary: "Lists a page of the caller's jobs, by job driver and name.",
         effect: Effect::Read,
-        parameters: &[PAGE_LIMIT, CURSOR, PREFIX, STATE, ROLE, OWNER],
+        parameters: &[PAGE_LIMIT, CURSOR, PREFIX, STATE, FAILED, ROLE, OWNER],
         body: BodyKind::None,
         responses: &[(200, "A page.")],
         response: schema_of::<JobList>,

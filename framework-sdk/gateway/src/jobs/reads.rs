@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use tepui_jobs_core::JobStatus;
+use tepui_jobs_core::{JobState, JobStatus};
 use tepui_workloads::jobs::{WaitGoal, choose_goal, describe_missing, is_scheduled_later, list_page};
 use tokio::time::Instant;
 
 use super::views::{Job, JobList, JobSummary, JobWait};
-use super::{CURSOR, INDEX, PAGE_LIMIT, PREFIX, RUN, SCHEDULED_AT, STATE, UNTIL, VERSION, lookup};
+use super::{CURSOR, FAILED, INDEX, PAGE_LIMIT, PREFIX, RUN, SCHEDULED_AT, STATE, UNTIL, VERSION, lookup};
 use crate::call::{Call, Reply};
 use crate::error::{ApiError, ErrorCode};
 
@@ -63,7 +63,7 @@ pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
                 if !job.name.starts_with(prefix) {
                     continue 'drivers;
                 }
-                if call.text(STATE.name).is_some_and(|state| serde_json::json!(job.state) != state) {
+                if !passes_filters(&call, &job) {
                     continue;
                 }
                 if items.len() == limit {
@@ -76,6 +76,16 @@ pub(super) async fn list(call: Call) -> Result<Reply, ApiError> {
         }
     }
     Ok(Reply::ok(&JobList { items, next_cursor: None, owners }))
+}
+
+fn passes_filters(call: &Call, job: &tepui_jobs_core::JobSummary) -> bool {
+    if call.text(STATE.name).is_some_and(|state| serde_json::json!(job.state) != state) {
+        return false;
+    }
+
+    let has_failed_run = job.results.as_ref().is_some_and(|results| results.failed.is_some());
+    let has_failed = has_failed_run || job.state == JobState::Failed;
+    call.text(FAILED.name).is_none() || call.flag(FAILED.name) == has_failed
 }
 
 /// Returns a text that sorts before all names with this prefix, and after all smaller names. Names are ASCII.

@@ -105,9 +105,16 @@ class Client:
         """Returns the handle of an existing job, without a request."""
         return Job(self._transport, name, role, run)
 
-    def jobs(self, *, role: str | None = None, prefix: str | None = None, state: str | None = None) -> list[JobStatus]:
-        """Lists the jobs."""
-        params = {"role": role, "prefix": prefix or None, "state": state, "limit": 1000}
+    def jobs(
+        self,
+        *,
+        role: str | None = None,
+        prefix: str | None = None,
+        state: str | None = None,
+        failed: bool | None = None,
+    ) -> list[JobStatus]:
+        """Lists the jobs. Unlike `state="failed"`, `failed=True` includes scheduled jobs whose last run has failed."""
+        params = {"role": role, "prefix": prefix or None, "state": state, "failed": failed, "limit": 1000}
         return [jobs.status_of(job) for job in _resource.list_all(self._transport, JOBS, params)]
 
     def run_stream(
