@@ -5,6 +5,7 @@ mod dismissals;
 mod five_faults;
 mod grafana;
 mod recovery;
+mod runs;
 mod webhooks;
 
 use std::fs;
