@@ -6,6 +6,7 @@ mod histogram;
 mod interval_sum;
 mod moments;
 mod quantile_sketch;
+mod value_list;
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ use self::histogram::Histogram;
 use self::interval_sum::IntervalSum;
 use self::moments::Moments;
 use self::quantile_sketch::QuantileSketch;
+use self::value_list::{Entry, ValueList};
 use super::float_sum::FloatSum;
 use super::groups::DistinctValues;
 use super::sort::{SortBuffer, TopRows};
@@ -56,8 +58,7 @@ pub(crate) enum Accumulator {
     /// What orders a record, and its value.
     MinBy(Option<Box<(Value, Value)>>),
     MaxBy(Option<Box<(Value, Value)>>),
-    /// Like these, for every record in input order.
-    List(Vec<(Value, Value)>),
+    List(Box<ValueList>),
     /// The rows of a job that sorts without aggregating.
     Rows(Box<SortBuffer>),
     /// The records that `aggregate.rows` keeps.
@@ -96,7 +97,7 @@ impl Accumulator {
             }
             Function::MinBy => Self::MinBy(None),
             Function::MaxBy => Self::MaxBy(None),
-            Function::StringAgg | Function::ArrayAgg => Self::List(Vec::new()),
+            Function::StringAgg | Function::ArrayAgg => Self::List(Box::default()),
             Function::ApproxCountDistinct => Self::DistinctSketch(Box::default()),
             Function::ApproxPercentile => Self::QuantileSketch(Box::default()),
         }
@@ -200,7 +201,7 @@ impl Accumulator {
     /// Merges an accumulator of the same function, whose records come later in the input.
     pub(crate) fn merge(&mut self, other: Self) -> Result<(), Overflow> {
         match (self, other) {
-            (Self::List(a), Self::List(b)) => a.extend(b),
+            (Self::List(a), Self::List(b)) => a.append(*b),
             (Self::Rows(a), Self::Rows(b)) => a.merge(*b),
             (a, b) => a.merge_copy(&b)?,
         }
@@ -235,7 +236,7 @@ impl Accumulator {
                     a.add_ordered(value, by);
                 }
             }
-            (Self::List(a), Self::List(b)) => a.extend_from_slice(b),
+            (Self::List(a), Self::List(b)) => a.append_copy(b),
             (Self::TopRows(a), Self::TopRows(b)) => _ = a.merge(TopRows::clone(b)),
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
@@ -265,9 +266,18 @@ impl Accumulator {
             Self::QuantileSketch(sketch) => sketch.memory_bytes(),
             Self::Intervals(sum) => size_of_val(&**sum),
             Self::MinBy(Some(best)) | Self::MaxBy(Some(best)) => pair(best),
-            Self::List(list) => list.iter().map(pair).sum(),
+            Self::List(list) => size_of::<ValueList>() + list.memory_bytes(),
             Self::Rows(rows) => rows.memory_bytes(),
             Self::TopRows(rows) => rows.memory_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the size of an array's elements, without a scan. Those of a set are unpacked for its result.
+    pub(super) fn array_bytes(&self) -> usize {
+        match self {
+            Self::List(list) => list.memory_bytes(),
+            Self::Distinct(values) => values.len() * size_of::<Entry>() + values.stored_bytes(),
             _ => 0,
         }
     }
@@ -315,7 +325,7 @@ impl Accumulator {
             }
             Self::Intervals(sum) => sum.result(is_average)?,
             Self::MinBy(best) | Self::MaxBy(best) => best.as_ref().map_or(Value::Null, |best| best.1.clone()),
-            Self::List(list) => join(sort_list(list, spec), spec, scale),
+            Self::List(list) => join(sort_list(list.entries(), spec), spec, scale),
             Self::Rows(_) | Self::TopRows(_) => return Err(Overflow),
         };
 

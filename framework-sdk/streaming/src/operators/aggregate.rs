@@ -14,6 +14,7 @@
 //!
 //! A job that sorts without aggregating keeps its rows in the one group of a running aggregate without keys.
 
+mod array_limit;
 mod group_cache;
 
 use std::iter;

@@ -73,6 +73,8 @@ pub struct Job {
     pub executors: Executors,
     /// Memory limit up to which a driver that runs out of memory is relaunched with more.
     pub driver_max_mem_mib: u64,
+    /// Memory limit of the arrays of one group.
+    pub(crate) max_array_bytes: u64,
     pub back_pressure: BackPressure,
     /// Retry policy for slots that fail with transient errors.
     pub supervision: RestartPolicy,

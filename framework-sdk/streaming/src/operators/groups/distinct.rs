@@ -70,7 +70,7 @@ impl DistinctValues {
     }
 
     /// Returns the size of the values in a state file.
-    pub(super) fn stored_bytes(&self) -> usize {
+    pub(crate) fn stored_bytes(&self) -> usize {
         self.bytes.len()
     }
 

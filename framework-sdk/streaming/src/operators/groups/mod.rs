@@ -343,7 +343,7 @@ impl GroupTable {
         self.removed += 1;
     }
 
-    fn groups(&self) -> impl Iterator<Item = Group<'_>> {
+    pub(super) fn groups(&self) -> impl Iterator<Item = Group<'_>> {
         self.records.ids().map(|id| self.records.get(id))
     }
 

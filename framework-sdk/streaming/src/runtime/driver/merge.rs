@@ -7,7 +7,7 @@ use crate::connectors::sink::{EncodedRows, SampledRow, rejection_reason};
 use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Value;
 use crate::operators::{Aggregator, BadGroup, GroupOutput};
-use crate::runtime::batch::{BadGroups, BatchOutcome, SlotResult};
+use crate::runtime::batch::{BadGroups, BatchOutcome, SlotFailure, SlotResult};
 use crate::storage::register::OutputFile;
 use crate::storage::state::ShardedState;
 use crate::storage::{Disk, FileFault};
@@ -74,6 +74,11 @@ impl Merger {
         shards: &mut ShardedState,
         watermark_ms: Option<i64>,
     ) -> Result<Emitted, EngineError> {
+        for table in shards.tables() {
+            let checked = aggregator.check_arrays(table, self.job.max_array_bytes);
+            checked.map_err(|error| SlotFailure::fatal(error.to_string()))?;
+        }
+
         let parts = PartWriter {
             merger: self,
             rows: EncodedRows::default(),

@@ -58,6 +58,10 @@ impl ShardedState {
         self.memory.operators()
     }
 
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &GroupTable> {
+        self.memory.shards().iter().map(|shard| &shard.groups)
+    }
+
     /// Merges a delta. Deltas must be merged in input order.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());

@@ -122,10 +122,16 @@ const EXECUTOR_KEYS: KeyGroup = KeyGroup {
 
 const DRIVER_KEYS: KeyGroup = KeyGroup {
     reference: "driver",
-    keys: &[Key::new("max_mem", ValueType::Mebibytes(16, 1 << 22)).default("4096").about(
-        "MiB up to which the [driver's memory](../streaming/operations.md#driver-memory) grows, {min} to \
-         {max}",
-    )],
+    keys: &[
+        Key::new("max_mem", ValueType::Mebibytes(16, 1 << 22)).default("4096").about(
+            "MiB up to which the [driver's memory](../streaming/operations.md#driver-memory) grows, {min} to \
+             {max}",
+        ),
+        Key::bytes("max_array_bytes", 1024, 1 << 36).default("16MiB").about(
+            "Size of one group's [arrays](../streaming/sql.md#arrays) above which the job stops, {min} to \
+             {max}",
+        ),
+    ],
     includes: &[],
 };
 

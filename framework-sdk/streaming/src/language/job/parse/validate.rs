@@ -184,7 +184,8 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         );
     }
 
-    let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem"));
+    let (driver_max_mem_mib, max_array_bytes) =
+        root.section("driver", |s| (s.mebibytes("max_mem"), s.bytes("max_array_bytes")));
     let mut back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     // An executor holds the output of a slot in memory, and the first batch is planned before any was measured.
     let keeps_records = aggregate.as_ref().is_none_or(|aggregate| aggregate.rows.is_some());
@@ -218,6 +219,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         batch,
         executors,
         driver_max_mem_mib,
+        max_array_bytes,
         back_pressure,
         supervision,
         binary,

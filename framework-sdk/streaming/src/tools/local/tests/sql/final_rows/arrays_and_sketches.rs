@@ -43,3 +43,28 @@ async fn sketches_depend_on_neither_batches_nor_restarts() {
         assert_eq!(read_table(&job), "d,p | 2989,1399");
     }
 }
+
+#[tokio::test]
+async fn a_large_array_stops_the_job_until_its_limit_is_raised() {
+    let mut input = "shop,n,price,t\nsouth,7,1,2024-03-01T10:00:00Z\n".to_owned();
+    for index in 1..=20 {
+        input += &format!("north,{index},1,2024-03-01T10:00:00Z\n");
+    }
+
+    for array in ["array_agg(n)", "array_agg(DISTINCT n)"] {
+        let sql = format!("SELECT shop, count(*), ({array})[20] AS a FROM source GROUP BY shop");
+        let fixture = Fixture::new();
+        fs::write(fixture.dir.path().join("in/a.csv"), &input).unwrap();
+
+        // The size of what a restarted driver has loaded counts too.
+        let limited = fixture.job(&sql, &[("driver.max_array_bytes", "1KiB".into())]);
+        fixture.run_until(&limited, 5).await;
+        let error = fixture.run(&limited, NEVER).await.unwrap_err();
+        let expected = "for the key \"north\", and `driver.max_array_bytes` is 1024";
+        assert!(error.is_final() && error.to_string().contains(expected), "{error}");
+
+        let raised = fixture.job(&sql, &[]);
+        fixture.run(&raised, NEVER).await.unwrap();
+        assert_eq!(read_table(&raised), "shop,count,a | north,20,20 | south,1,");
+    }
+}
