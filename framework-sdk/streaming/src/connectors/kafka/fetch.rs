@@ -226,7 +226,6 @@ impl PartitionCursor {
                 _ => batch.base_timestamp.saturating_add(record.timestamp_delta),
             };
             for header in record.headers {
-                bytes += (header.key.len() + header.value.as_ref().map_or(0, Bytes::len)) as u64;
                 found.headers.push((String::from_utf8_lossy(&header.key).into_owned(), header.value));
             }
 

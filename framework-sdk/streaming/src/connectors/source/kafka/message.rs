@@ -131,9 +131,11 @@ impl Message {
         self.key.as_deref()
     }
 
-    /// Returns the size of key and value in bytes.
+    /// Returns the size of key, value and headers in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.text().len() + self.key.as_ref().map_or(0, Bytes::len)) as u64
+        let headers =
+            self.headers.iter().map(|(name, value)| name.len() + value.as_ref().map_or(0, Bytes::len));
+        (self.text().len() + self.key.as_ref().map_or(0, Bytes::len) + headers.sum::<usize>()) as u64
     }
 
     /// Returns the value, or an empty slice if there is none.
