@@ -143,20 +143,23 @@ impl Pipeline<Lookup> {
         })
     }
 
-    /// Returns how each join has used its table since the last refresh.
+    /// Returns how each table was used since the last refresh. Its joins count together, because the driver compares
+    /// their share of unmatched records with that of the table's previous version.
     pub(crate) fn list_table_usage(&mut self) -> Vec<(String, TableUsage)> {
         let elapsed_ms = |since: Instant| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let usages = self.tables_mut().map(|lookup| {
-            let usage = TableUsage {
+        let mut usages = BTreeMap::new();
+        for lookup in self.tables_mut() {
+            let usage = usages.entry(lookup.table.name.clone()).or_insert(TableUsage {
                 summary: lookup.rows.summary,
-                lookups: *lookup.lookups.get_mut(),
-                unmatched: *lookup.unmatched.get_mut(),
+                lookups: 0,
+                unmatched: 0,
                 held_ms: lookup.loaded.map_or(0, |(_, at)| elapsed_ms(at)),
                 outdated_ms: lookup.pending.as_ref().map(|pending| elapsed_ms(pending.outdated_at)),
-            };
-            (lookup.table.name.clone(), usage)
-        });
-        usages.collect()
+            });
+            usage.lookups += *lookup.lookups.get_mut();
+            usage.unmatched += *lookup.unmatched.get_mut();
+        }
+        usages.into_iter().collect()
     }
 
     /// Adds the columns of the lookup tables whose times have lost digits.

@@ -131,3 +131,15 @@ fn a_composite_key_is_unique_however_much_of_it_is_matched() {
         assert!(lookup.load().is_err_and(|error| error.to_string().contains("duplicate key")));
     }
 }
+
+#[test]
+fn the_joins_of_one_table_are_counted_together() {
+    let text = "name = 'a'\noperators = [{ join = 't' }, { join = 't', prefix = 'b_' }]\n\
+                source.kind = 'generator'\nsink.kind = 'stdout'\n\
+                tables.t = { path = '/t.csv', key = 'key', columns = [{ name = 'x' }] }";
+    let mut pipeline = Pipeline::<Lookup>::new(&Job::from_toml_str(text).unwrap());
+    assert!(pipeline.tables_mut().all(|table| table.get(&Value::Int(1)).is_none()));
+
+    let usages = pipeline.list_table_usage();
+    assert_eq!((usages.len(), usages[0].1.lookups, usages[0].1.unmatched), (1, 2, 2));
+}
