@@ -68,6 +68,8 @@ struct KafkaPublisher {
     /// Why that topic may lose the marker, as of the last connect.
     marker_risk: Option<String>,
     target: KafkaTarget,
+    /// Why a compacted topic would lose rows with the job's key.
+    ranked_key_error: Option<String>,
     /// The columns of a message's value.
     columns: Vec<Column>,
     /// Set once the registry has given the IDs of the job's Avro schemas.
@@ -99,6 +101,7 @@ impl SinkConnector for KafkaTarget {
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             marker_risk: None,
             target: self.clone(),
+            ranked_key_error: job.aggregate.as_ref().and_then(|all| all.check_ranked_key(&self.key)),
             columns: OutputHeader::list_value_columns(&self.headers, &job.output_columns()),
             avro: None,
             staging: files.staging().clone(),
@@ -174,6 +177,13 @@ impl KafkaPublisher {
         let mut client = self.config_client.take();
         let kafka = Connection::ensure(&mut client, &self.target.cluster, &self.job).await?;
         let mut limits = TopicConfig::read(kafka, &self.target.topic).await?.to_limits(&self.target)?;
+        if limits.needs_key
+            && let Some(error) = &self.ranked_key_error
+        {
+            let message = format!("topic `{}` is compacted, and the key {error}", self.target.topic);
+            return Err(PublishError::permanent("sink.key", message));
+        }
+
         limits.legacy = self.legacy;
         self.config_client = client;
 

@@ -68,6 +68,12 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
         let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
         return Err(JobError::single("sink.path", message.to_owned()));
     }
+    if problems.is_empty()
+        && let Some(aggregate) = &job.aggregate
+        && let Some(message) = aggregate.check_ranked_key(job.list_sink_key())
+    {
+        return Err(JobError::single("sink.key", message));
+    }
     if problems.is_empty() { Ok(job) } else { Err(JobError::from_reader(problems)) }
 }
 

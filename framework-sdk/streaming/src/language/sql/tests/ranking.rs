@@ -63,6 +63,31 @@ fn a_ranking_without_a_bound_or_with_retractions_is_refused() {
 }
 
 #[test]
+fn a_sink_key_that_ranked_rows_could_share_is_refused() {
+    let records = format!("SELECT carrier AS c, fare, {LATEST} AS n FROM source");
+    let groups = "SELECT window_start, late, carrier,
+                  row_number() OVER (PARTITION BY window_start, late ORDER BY count(*)) AS n
+                  FROM source GROUP BY late, carrier, date_bin(INTERVAL '1 day', time_hour)";
+    for (sql, limit, key, missing) in [
+        (records.as_str(), 1, "'c'", None),
+        (records.as_str(), 1, "'fare'", Some("c")),
+        (records.as_str(), 2, "'c', 'n'", None),
+        (records.as_str(), 2, "'c', 'fare'", Some("n")),
+        (groups, 1, "'late'", None),
+        (groups, 2, "'window_start', 'late', 'n'", None),
+        (groups, 2, "'window_start', 'late', 'carrier'", None),
+        (groups, 2, "'window_start', 'late'", Some("n")),
+        (groups, 2, "'window_start', 'n'", Some("late")),
+        (groups, 2, "'late', 'n'", Some("window_start")),
+    ] {
+        let description = DESCRIPTION.replace("'files'\npath = 'out'", &format!("'register'\nkey = [{key}]"));
+        let error = job(&with_sql(&description, &format!("{sql} QUALIFY n <= {limit}"))).err();
+        let start = error.map(|error| error.to_string().split(", so").next().unwrap().to_owned());
+        assert_eq!(start, missing.map(|name| format!("sink.key: lacks `{name}`")), "{limit}, {key}");
+    }
+}
+
+#[test]
 fn the_state_outlasts_only_changes_that_keep_its_rows() {
     let sign = |sql: &str| Signature::of(&job(&with_sql(DESCRIPTION, sql)).unwrap());
     let sql = format!("SELECT carrier, fare, late, {LATEST} AS n FROM source QUALIFY n <= 2");

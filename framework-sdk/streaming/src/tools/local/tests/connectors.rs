@@ -201,6 +201,9 @@ async fn apache_kafka_gets_exactly_the_rows_that_its_topic_accepts() {
     let job = fixture.write_input(&format!("a,{fits}\na,{exceeds}\n,1\n{}", "b,1\n".repeat(100)));
     let error = fixture.run(&job).await.unwrap_err();
     assert!(error.starts_with("sink.key: topic `rows` is compacted"), "{error}");
+    let ranked = format!("{job}sink.key = ['k']\naggregate = {{ keys = ['k'], rows.n = 2 }}");
+    let error = Fixture::new(&broker, "rows").run(&ranked).await.unwrap_err();
+    assert!(error.contains("is compacted, and the key lacks `row_number`"), "{error}");
     let totals = fixture.run(&format!("{job}sink.key = ['k']\nsource.on_bad_record = 'skip'")).await.unwrap();
     assert_eq!((totals.bad_records, totals.output_rows), (2, 101));
 }

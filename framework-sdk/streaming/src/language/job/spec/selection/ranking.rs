@@ -184,6 +184,53 @@ impl Aggregate {
         self.rows.as_ref().filter(|rows| rows.ranking.count > 1).map(|rows| &rows.ranking.number)
     }
 
+    /// Returns the error for a sink that keeps one row for each `sink_key`, if ranked rows could share one.
+    pub(crate) fn check_ranked_key(&self, sink_key: &[String]) -> Option<String> {
+        let ranking = self.ranking()?;
+        if sink_key.is_empty() {
+            return None;
+        }
+
+        let select = &self.selection.expressions.select;
+        let find_expression = |name: &String| {
+            let selected = select.iter().find(|(column, _)| column.name == *name);
+            selected.map_or_else(|| quote_name(name), |(_, text)| text.clone())
+        };
+        let present: Vec<String> = sink_key.iter().map(find_expression).collect();
+
+        let mut needed: Vec<String> = self.keys.iter().map(|key| quote_name(key)).collect();
+        let identifies_group = self.rank.is_some() && needed.iter().all(|key| present.contains(key));
+        if !identifies_group {
+            if let Some(rank) = &self.rank {
+                needed.clone_from(&rank.partition);
+            }
+            if ranking.count > 1 {
+                needed.push(quote_name(&ranking.number));
+            }
+        }
+
+        // A sole row may replace that of the window before. Several would leave a mixture of windows.
+        let has_windows = !matches!(self.window, Window::Running { .. });
+        if has_windows && ranking.count > 1 && !present.contains(&quote_name("window_end")) {
+            needed.push(quote_name("window_start"));
+        }
+
+        let describe = |text: &String| match select.iter().find(|(_, own)| own == text) {
+            Some((column, _)) => quote_name(&column.name),
+            None if select.is_empty() => text.clone(),
+            None => format!("{text} (not selected)"),
+        };
+        let missing: Vec<String> =
+            needed.iter().filter(|text| !present.contains(text)).map(describe).collect();
+        (!missing.is_empty()).then(|| {
+            format!(
+                "lacks {}, so ranked rows could replace each other; select and list the whole partition, and with a \
+                 limit above 1, the row's number",
+                missing.join(", ")
+            )
+        })
+    }
+
     /// Refuses the rankings that would have to retract a row. A group has `width` columns, and without windows it is
     /// written once if `has_final_rows`.
     pub(crate) fn check_ranking(&self, section: &mut Section<'_>, width: usize, has_final_rows: bool) {

@@ -32,7 +32,7 @@ impl Job {
     }
 
     /// Returns the output columns by which a row replaces an earlier one in the sink.
-    fn list_sink_key(&self) -> &[String] {
+    pub(crate) fn list_sink_key(&self) -> &[String] {
         if self.sink.has(SinkCapability::Upserts) { self.sink.spec().key() } else { &[] }
     }
 
@@ -53,18 +53,9 @@ impl Job {
             })
         };
 
-        if aggregate.find_row_key().is_some_and(|number| !is_covered(number)) {
-            let warning = "sink.key: lacks the row's number, so the top rows of a key may replace each other, or stay \
-                           after they have lost their place; use the partition and the number as the key";
-            return Some(warning.to_owned());
-        }
-
-        let is_keyed_by_rank = aggregate.rank.as_ref().is_some_and(|rank| {
-            let is_partition = |key: &&String| rank.partition.iter().any(|text| mentions(text, key));
-            (rank.ranking.count == 1 || is_covered(&rank.ranking.number))
-                && aggregate.keys.iter().filter(is_partition).all(|key| is_covered(key))
-        });
-        let has_one_group = is_keyed_by_rank || aggregate.selection.top.is_some_and(|top| top.groups == 1);
+        // The key of a ranking has been validated.
+        let has_one_group =
+            aggregate.ranking().is_some() || aggregate.selection.top.is_some_and(|top| top.groups == 1);
         if let Some(key) = aggregate.keys.iter().find(|key| !has_one_group && !is_covered(key)) {
             let selected = select.iter().find(|(_, text)| *text == quote_name(key));
             let name = selected.map_or(key, |(column, _)| &column.name);
