@@ -13,6 +13,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::state::RegisterClient;
 use tepui_sdk::transport::Transport;
 use tepui_sdk::{MasterDetector, checkpoints, scheduler};
+use tepui_std_ext::log_queue;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +61,7 @@ const SAVE_TAIL_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
+/// SIGTERM ends the process instead.
 ///
 /// # Errors
 /// If the environment is not that of a supervised driver.
@@ -122,6 +124,12 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         info!(%error, "the sample of rows was not saved");
     }
     info!(code, "driver exiting");
+
+    if code == EXIT_TERMINATED {
+        // The caller's runtime would wait for the abandoned engine's blocking threads, which may never end.
+        log_queue::flush();
+        std::process::exit(code.into());
+    }
     Ok(code)
 }
 
