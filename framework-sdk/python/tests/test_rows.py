@@ -42,3 +42,4 @@ def test_rows_are_shown_while_a_stream_runs_and_after_it_has_stopped(cluster, cl
     assert cluster.cli("stream", "rows", "visits").split() == ["door", "count", "north", "2"]
     lines = cluster.cli("stream", "tail", "visits", "--follow", "-o", "json").splitlines()
     assert [json.loads(line)["values"] for line in lines] == expected
+    assert cluster.json("stream", "tail", "visits")["warning"] is None

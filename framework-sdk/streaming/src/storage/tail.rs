@@ -16,6 +16,10 @@ const MAX_TAIL_BYTES: usize = 48 << 10;
 #[non_exhaustive]
 pub struct OutputTail {
     pub rows: VecDeque<TailRow>,
+    /// The last committed batch that the driver knew.
+    pub last_batch: u64,
+    /// A batch after the last row was left out, or its sample was lost.
+    pub is_outdated: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

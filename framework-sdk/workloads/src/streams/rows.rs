@@ -22,6 +22,8 @@ use crate::drivers;
 use crate::error::{Context, Result, WorkloadError};
 
 pub const DEFAULT_TAIL_ROWS: usize = 20;
+const OUTDATED: &str = "the latest rows may be missing from this sample, as happens when a driver is interrupted or \
+                        the sink rejects a row";
 
 /// A sample of a stream's latest committed rows.
 #[derive(Serialize)]
@@ -58,21 +60,20 @@ pub async fn read_tail(client: &Client, name: &str, query: TailQuery) -> Result<
     // Every batch that this counts is committed before the sample is read.
     let status: StreamStatus = read_register(client, name, REGISTER_KEY).await?;
 
-    let mut warning = None;
-    let tail = match Box::pin(ask_driver(client, &driver, name, query)).await? {
-        Ok(tail) => tail,
+    let (tail, silence) = match Box::pin(ask_driver(client, &driver, name, query)).await? {
+        Ok(tail) => (tail, None),
         Err(reason) => {
-            if driver.state() != DriverState::DriverFinished && status.committed.batch > 0 {
-                warning = Some(format!("the latest rows may be missing, because its driver {reason}"));
-            }
-            read_register::<OutputTail>(client, name, TAIL_KEY).await?.select(query)
+            (read_register::<OutputTail>(client, name, TAIL_KEY).await?.select(query), Some(reason))
         }
     };
 
-    if warning.is_none() && tail.rows.is_empty() && query.after_batch == 0 && status.totals.output_rows > 0 {
-        let causes = "after a crash or an upgrade, and for batches with rows that the sink rejected";
-        warning = Some(format!("none of its rows is in the sample yet, as happens {causes}"));
-    }
+    let is_behind = silence.is_some() && tail.last_batch < status.committed.batch;
+    let warning = match silence {
+        Some(reason) if is_behind && driver.state() != DriverState::DriverFinished => {
+            Some(format!("the latest rows may be missing, because its driver {reason}"))
+        }
+        _ => (is_behind || tail.is_outdated).then(|| OUTDATED.to_owned()),
+    };
 
     Ok(TailReport {
         batch: status.committed.batch,

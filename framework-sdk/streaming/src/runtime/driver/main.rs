@@ -174,7 +174,7 @@ pub(super) async fn run(
         address: Some(address.clone()),
         options,
     });
-    engine.set_tail(tail);
+    engine.set_tail(tail.clone());
 
     let stalls = engine.stalls();
     waits().record_step(Some(RECOVERY_TIMEOUT));
@@ -210,6 +210,7 @@ pub(super) async fn run(
         claimed = engine.claim() => claimed,
         code = &mut lease => return Ok(code),
     };
+    tail.resume_after(engine.register().committed.batch);
     match claimed {
         Ok(false) if !publish_only => {}
         Ok(_) => {

@@ -14,34 +14,70 @@ use crate::storage::tail::{MAX_TAIL_ROWS, OutputTail, TAIL_KEY, TailRow};
 
 /// The rows of one driver generation. The lock is never held during I/O.
 #[derive(Clone, Default)]
-pub(crate) struct TailBuffer(Arc<Mutex<OutputTail>>);
+pub(crate) struct TailBuffer(Arc<Mutex<GenerationTail>>);
+
+#[derive(Clone, Default)]
+struct GenerationTail {
+    /// The last batch of earlier generations.
+    resumed_after: u64,
+    tail: OutputTail,
+}
 
 impl TailBuffer {
+    /// Notes the batch up to which the saved sample should reach.
+    pub(crate) fn resume_after(&self, batch: u64) {
+        let mut own = lock(&self.0);
+        own.resumed_after = batch;
+        own.tail.last_batch = batch;
+    }
+
+    /// Notes a committed batch whose rows cannot be shown.
+    pub(super) fn skip(&self, batch: u64) {
+        let tail = &mut lock(&self.0).tail;
+        tail.last_batch = batch;
+        tail.is_outdated = true;
+    }
+
     /// Adds the sample of a committed batch.
     pub(super) fn record(&self, batch: u64, committed_at_ms: u64, sample: Vec<SampledRow>) {
+        let has_rows = !sample.is_empty();
         let surplus = sample.len().saturating_sub(MAX_TAIL_ROWS);
         let rows = sample.into_iter().skip(surplus).filter_map(|row| {
             let values = RawValue::from_string(row.json)
                 .inspect_err(|error| warn!(%error, "a sampled row is invalid"));
             Some(TailRow { batch, committed_at_ms, truncated: row.is_truncated, values: values.ok()? })
         });
-        lock(&self.0).append(rows);
+
+        let tail = &mut lock(&self.0).tail;
+        tail.append(rows);
+        tail.last_batch = batch;
+        tail.is_outdated &= !has_rows;
     }
 
     /// Returns the rows of earlier generations, followed by those of this one.
     pub(crate) fn append_to(&self, mut saved: OutputTail) -> OutputTail {
-        let own = lock(&self.0).rows.clone();
-        // This driver may have just saved its rows.
-        if let Some(first) = own.front() {
+        let GenerationTail { resumed_after, tail: own } = lock(&self.0).clone();
+        if let Some(first) = own.rows.front() {
+            // This driver may have just saved its rows.
             saved.rows.retain(|row| row.batch < first.batch);
+            saved.is_outdated = own.is_outdated;
+        } else {
+            saved.is_outdated |= own.is_outdated || saved.last_batch < resumed_after;
         }
-        saved.append(own);
+
+        saved.last_batch = saved.last_batch.max(own.last_batch);
+        saved.append(own.rows);
         saved
+    }
+
+    fn has_batches(&self) -> bool {
+        let own = lock(&self.0);
+        own.tail.last_batch > own.resumed_after
     }
 
     /// Stores the rows for the time without a driver, and for the next one.
     pub(crate) async fn save(&self, store: &impl RegisterStore) -> Result<(), StoreError> {
-        if lock(&self.0).rows.is_empty() {
+        if !self.has_batches() {
             return Ok(());
         }
 
@@ -58,4 +94,34 @@ pub(crate) fn decode_saved(value: &[u8]) -> OutputTail {
 
     let decoded = serde_json::from_slice(value);
     decoded.inspect_err(|error| warn!(%error, "the saved sample of rows is unreadable")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_is_outdated_from_a_missed_batch_until_the_next_row() {
+        let saved = OutputTail { last_batch: 5, ..OutputTail::default() };
+        for (resumed_after, has_crashed) in [(5, false), (6, true)] {
+            let buffer = TailBuffer::default();
+            let is_outdated = || buffer.append_to(saved.clone()).is_outdated;
+            buffer.resume_after(resumed_after);
+            assert_eq!(is_outdated(), has_crashed);
+
+            buffer.record(resumed_after + 1, 0, Vec::new());
+            assert_eq!(is_outdated(), has_crashed);
+
+            buffer.skip(resumed_after + 2);
+            buffer.record(resumed_after + 3, 0, Vec::new());
+            assert!(is_outdated());
+
+            buffer.record(
+                resumed_after + 4,
+                0,
+                vec![SampledRow { json: "{}".to_owned(), is_truncated: false }],
+            );
+            assert!(!is_outdated());
+        }
+    }
 }

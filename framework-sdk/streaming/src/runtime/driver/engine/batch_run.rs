@@ -128,6 +128,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     fn record_sample(&self, sample: Vec<SampledRow>, bad_records: u64) {
         if self.register.totals.bad_records == bad_records {
             self.tail.record(self.register.committed.batch, unix_time_ms(), sample);
+        } else {
+            self.tail.skip(self.register.committed.batch);
         }
     }
 
