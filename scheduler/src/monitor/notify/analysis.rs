@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 use tepui_proto::job_driver;
+use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::{Notice, WebhookRecord};
+use tepui_scheduler_core::registry::{DriverRecord, Notice, WebhookRecord};
 use tepui_std_ext::clock::{unix_time_ms, uptime_ms};
 use tepui_std_ext::sync::lock;
 
@@ -15,6 +16,9 @@ use crate::monitor::detect::Inputs;
 use crate::monitor::object::{Right, Subject, abridge, shorten};
 use crate::monitor::problem::{self, Cause, KINDS, Problem, ProblemKind, Severity};
 use crate::monitor::{Monitor, masters};
+
+/// The time that a driver's new run gets to find the conditions that its previous one reported.
+const RESTART_GRACE_MS: u64 = 60_000;
 
 /// These exist only as notices.
 pub(super) const OMITTED: &ProblemKind =
@@ -34,6 +38,8 @@ pub(super) struct Analysis {
     pub(super) is_settled: bool,
     /// Job drivers without a current list of jobs.
     pub(super) silent_drivers: BTreeSet<String>,
+    /// Drivers that are between two runs, or early in the second.
+    pub(super) restarting_drivers: BTreeSet<String>,
     /// Agents that are neither connected nor marked unreachable.
     pub(super) silent_agents: BTreeSet<String>,
     pub(super) is_backup_running: bool,
@@ -79,8 +85,15 @@ impl Analysis {
     pub(super) fn can_judge(&self, notice: &Notice) -> bool {
         let is_of_backup =
             [problem::BACKUP_FAILED.name, problem::BACKUP_INCOMPLETE.name].contains(&notice.kind.as_str());
+        // A failure is on record, but a condition has to be found again.
+        let has_forgotten =
+            |driver: &str| notice.failure_id.is_none() && self.restarting_drivers.contains(driver);
+
         let lacks_report = match notice.object_kind.as_str() {
-            "job" => notice.object_parent.as_ref().is_some_and(|driver| self.silent_drivers.contains(driver)),
+            "job" => {
+                self.silent_drivers.contains(notice.object_parent()) || has_forgotten(notice.object_parent())
+            }
+            "driver" | "stream" => has_forgotten(&notice.object_id),
             "agent" => self.silent_agents.contains(&notice.object_id),
             _ => is_of_backup && self.is_backup_running,
         };
@@ -161,12 +174,22 @@ pub(in crate::monitor) fn publish(monitor: &Monitor, inputs: Inputs<'_>, tracker
             analysis.silent_drivers.insert(driver.name().to_owned());
         }
     }
+    for driver in registry.drivers.values().filter(|driver| is_restarting(driver, inputs.now_ms)) {
+        analysis.restarting_drivers.insert(driver.name().to_owned());
+    }
     for (id, agent) in &registry.agents {
         if agent.unreachable_ms.is_none() && !registry.is_agent_connected(agent) {
             analysis.silent_agents.insert(id.to_string());
         }
     }
     monitor.notifier.analysis.store(Some(Arc::new(analysis)));
+}
+
+pub(super) fn is_restarting(driver: &DriverRecord, now_ms: u64) -> bool {
+    if driver.state() != DriverState::DriverRunning {
+        return !driver.has_ended();
+    }
+    matches!(&driver.attempts[..], [_, .., last] if now_ms.abs_diff(last.started_at_ms()) < RESTART_GRACE_MS)
 }
 
 /// Reports the webhooks whose last delivery has failed.

@@ -95,7 +95,7 @@ impl Ledger {
                     entry.absent_since_ms = None;
                 }
                 Some(FindingStage::Dismissed) => entry.end(NoticeState::Dismissed, analysis.wall_ms),
-                None if analysis.can_judge(&entry.notice) => entry.note_absence(analysis, &findings),
+                None if analysis.can_judge(&entry.notice) => entry.note_absence(analysis),
                 Some(FindingStage::Delayed) | None => entry.absent_since_ms = None,
             }
         }
@@ -155,13 +155,14 @@ impl Ledger {
 }
 
 impl LedgerEntry {
-    fn note_absence(&mut self, analysis: &Analysis, findings: &[&Finding]) {
+    fn note_absence(&mut self, analysis: &Analysis) {
         let absent_ms = analysis.uptime_ms - *self.absent_since_ms.get_or_insert(analysis.uptime_ms);
         if absent_ms < self.quiet_ms() {
             return;
         }
 
-        let has_successor = findings.iter().any(|found| is_successor(found, &self.notice));
+        // Also one that this webhook does not get.
+        let has_successor = analysis.findings.iter().any(|found| is_successor(found, &self.notice));
         let state = if has_successor { NoticeState::Superseded } else { NoticeState::Resolved };
         self.end(state, analysis.wall_ms.saturating_add_signed(-absent_ms));
     }
@@ -184,6 +185,10 @@ impl LedgerEntry {
     }
 }
 
+fn is_loss_of_agents(notice: &Notice) -> bool {
+    [problem::AGENT_DISCONNECTED.name, problem::AGENT_UNREACHABLE.name].contains(&notice.kind.as_str())
+}
+
 fn has_failed_again(known: &Notice, found: &Notice) -> bool {
     known.failure_id != found.failure_id && known.changed_ms.abs_diff(found.changed_ms) >= REPEAT_INTERVAL_MS
 }
@@ -196,9 +201,9 @@ fn is_successor(found: &Finding, ended: &Notice) -> bool {
         && other.object_parent == ended.object_parent;
 
     let is_related = match ended.object_kind.as_str() {
-        "cluster" | "role" => {
-            ended.kind == problem::AGENT_DISCONNECTED.name && other.kind == problem::AGENT_UNREACHABLE.name
-        }
+        "cluster" | "role" => is_loss_of_agents(ended) && is_loss_of_agents(other),
+        // A new leader has no list of a failed driver's jobs.
+        "job" if other.kind == problem::DRIVER_FAILED.name => other.object_id == ended.object_parent(),
         _ => is_same_object || found.members.contains(&ended.object_id),
     };
     is_related && found.stage == FindingStage::Open

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::StatusCode;
+use tepui_proto::tepui::operator::{Attempt, DriverState};
 use tepui_scheduler_core::registry::{
     DriverRecord, Envelope, MAX_NOTICES, Notice, NoticeState, WebhookFormat, WebhookRecord,
 };
 use tepui_scheduler_core::{Operation, Outcome, Registry};
 
-use super::analysis::{Analysis, FindingStage, OMITTED, derive_id};
+use super::analysis::{Analysis, FindingStage, OMITTED, derive_id, is_restarting};
 use super::delivery::DeliveryError;
 use super::ledger::Ledger;
 use super::payload::render;
 use super::worker::Outbox;
-use crate::monitor::object::{Right, Subject};
+use crate::monitor::object::{Right, Subject, object_ref};
 use crate::monitor::problem::{self, Cause, KINDS, Problem, ProblemKind};
 
 fn plant(kind: &'static ProblemKind, subject: Subject) -> Problem {
@@ -129,6 +130,45 @@ fn a_problem_that_turns_into_another_is_not_resolved() {
     let worse = [plant(problem::MASTER_DOWN, Subject::master(1))];
     assert_eq!(leader.deliver(&analyze(1, &worse)), [NoticeState::Firing]);
     assert_eq!(leader.deliver(&analyze(6, &worse)), [NoticeState::Superseded]);
+}
+
+#[test]
+fn a_successor_may_be_ignored_or_have_another_object() {
+    let driver = Subject::driver(&Registry::default(), &DriverRecord::default());
+    let agent = Subject::public(object_ref("agent", "a"));
+    let cases = [
+        (fail_job("a", "1"), plant(problem::DRIVER_FAILED, driver)),
+        (plant(problem::AGENT_UNREACHABLE, Subject::cluster()), plant(problem::AGENT_DISCONNECTED, agent)),
+    ];
+
+    for (first, second) in cases {
+        let webhook =
+            WebhookRecord { ignored_kinds: vec![second.kind.name.to_owned()], ..Default::default() };
+        let later = [second];
+        let mut ledger = Ledger::default();
+        for analysis in [analyze(0, &[first]), analyze(1, &later), analyze(6, &later)] {
+            ledger.observe(&webhook, &analysis);
+        }
+        assert_eq!(Vec::from_iter(ledger.notices().map(Notice::state)), [NoticeState::Superseded]);
+    }
+}
+
+#[test]
+fn the_restart_of_a_driver_does_not_end_its_stall() {
+    let attempts = [0, 100_000].map(|ms| Attempt { started_at_ms: Some(ms), ..Default::default() });
+    let mut driver = DriverRecord { attempts: attempts.into(), ..Default::default() };
+    let stall = plant(problem::STREAM_STALLED, Subject::driver(&Registry::default(), &driver));
+    let mut leader = Leader::new();
+    leader.deliver(&analyze(0, &[stall]));
+
+    for second in 1..=165 {
+        driver.set_state(if second < 100 { DriverState::DriverBackoff } else { DriverState::DriverRunning });
+        let mut analysis = analyze(second, &[]);
+        if is_restarting(&driver, analysis.wall_ms) {
+            analysis.restarting_drivers.insert(driver.name().to_owned());
+        }
+        assert_eq!(leader.deliver(&analysis).pop(), (second == 165).then_some(NoticeState::Resolved));
+    }
 }
 
 #[test]
