@@ -249,7 +249,7 @@ fn spawn_services(
     };
 
     tracker.spawn(Box::pin(monitor::run(monitor.clone(), config.work_dir.clone())));
-    spawn_until_stopped(Box::pin(monitor::notify::run(monitor.clone())));
+    spawn_until_stopped(Box::pin(monitor::notify::run(monitor.clone(), config.work_dir.clone())));
     if let Some(schedule) = config.backups.clone() {
         spawn_until_stopped(Box::pin(backup::follow_schedule(
             node.clone(),

@@ -49,13 +49,13 @@ struct LedgerEntry {
 }
 
 impl Ledger {
-    pub(super) fn inherit(webhook: &WebhookRecord) -> Self {
+    pub(super) fn inherit(notices: &[Notice]) -> Self {
         let to_entry = |notice: &Notice| LedgerEntry {
             notice: notice.clone(),
             is_inherited: true,
             absent_since_ms: None,
         };
-        Self { entries: webhook.notices.iter().map(|notice| (notice.id.clone(), to_entry(notice))).collect() }
+        Self { entries: notices.iter().map(|notice| (notice.id.clone(), to_entry(notice))).collect() }
     }
 
     pub(super) fn notices(&self) -> impl Iterator<Item = &Notice> {

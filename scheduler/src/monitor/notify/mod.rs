@@ -11,6 +11,7 @@
 mod analysis;
 mod delivery;
 mod ledger;
+mod outage_file;
 mod payload;
 #[cfg(test)]
 mod tests;

@@ -15,6 +15,7 @@ use tepui_scheduler_core::{Operation, Outcome, Registry};
 use super::analysis::{Analysis, FindingStage, OMITTED, derive_id, is_restarting};
 use super::delivery::DeliveryError;
 use super::ledger::Ledger;
+use super::outage_file::OutageFile;
 use super::payload::render;
 use super::worker::Outbox;
 use crate::monitor::object::{Right, Subject, object_ref};
@@ -68,7 +69,7 @@ impl Leader {
     }
 
     fn fail_over(&mut self) {
-        self.ledger = Ledger::inherit(&self.registry.webhooks["w"]);
+        self.ledger = Ledger::inherit(&self.registry.webhooks["w"].notices);
     }
 
     /// Returns the pending notices.
@@ -107,6 +108,23 @@ fn a_new_leader_takes_time_to_find_a_condition_again() {
         }
         assert_eq!(leader.deliver(&analyze(1000 + seconds, &[])), [NoticeState::Resolved]);
     }
+}
+
+#[tokio::test]
+async fn a_restarted_master_ends_the_outage_that_it_has_posted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Leader::new();
+    master.deliver(&analyze(0, &[plant(problem::NO_LEADER, Subject::master(1))]));
+    let notice = master.ledger.notices().next().cloned();
+    OutageFile::new(dir.path(), "w").save(notice).await;
+
+    let mut file = OutageFile::new(dir.path(), "w");
+    master.ledger = Ledger::inherit(file.load().await);
+    assert!(master.deliver(&analyze(1, &[])).is_empty());
+    assert_eq!(master.deliver(&analyze(61, &[])), [NoticeState::Resolved]);
+
+    file.save(None).await;
+    assert!(file.load().await.is_empty());
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The tasks that deliver notices: one for each webhook, on every master. A standby reports only that it has no leader.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::analysis::Analysis;
 use super::delivery::{self, DeliveryError};
 use super::ledger::Ledger;
+use super::outage_file::OutageFile;
 use super::payload::{self, MAX_BATCH_NOTICES};
 use crate::monitor::Monitor;
 use crate::security_admin::webhook_urls::open_url;
@@ -57,7 +59,7 @@ impl Notifier {
 }
 
 /// Keeps a worker running for the current revision of each webhook.
-pub(crate) async fn run(monitor: Arc<Monitor>) {
+pub(crate) async fn run(monitor: Arc<Monitor>, work_dir: PathBuf) {
     let mut tasks = JoinSet::new();
     let mut workers = BTreeMap::<u64, AbortHandle>::new();
     loop {
@@ -68,9 +70,9 @@ pub(crate) async fn run(monitor: Arc<Monitor>) {
         lock(&monitor.notifier.errors).retain(|revision, _| workers.contains_key(revision));
 
         for webhook in monitor.node.applied_state.latest().registry.webhooks.values() {
-            workers
-                .entry(webhook.revision)
-                .or_insert_with(|| tasks.spawn(WebhookWorker::new(monitor.clone(), webhook.clone()).run()));
+            workers.entry(webhook.revision).or_insert_with(|| {
+                tasks.spawn(WebhookWorker::new(monitor.clone(), webhook.clone(), &work_dir).run())
+            });
         }
     }
 }
@@ -81,14 +83,15 @@ struct WebhookWorker {
     /// The epoch in which this master leads.
     epoch: Option<u64>,
     problems: Outbox,
-    /// Not replicated, because there is no leader to do that.
     outage: Outbox,
+    outage_file: OutageFile,
     leader_seen_at: Instant,
 }
 
 impl WebhookWorker {
-    fn new(monitor: Arc<Monitor>, webhook: Arc<WebhookRecord>) -> Self {
+    fn new(monitor: Arc<Monitor>, webhook: Arc<WebhookRecord>, work_dir: &Path) -> Self {
         Self {
+            outage_file: OutageFile::new(work_dir, &webhook.name),
             monitor,
             webhook,
             epoch: None,
@@ -100,6 +103,8 @@ impl WebhookWorker {
 
     /// Runs until the webhook is changed or deleted.
     async fn run(mut self) {
+        self.outage.ledger = Ledger::inherit(self.outage_file.load().await);
+
         while let Some(webhook) = self.read_stored() {
             self.webhook = webhook;
             Box::pin(self.report_problems()).await;
@@ -145,7 +150,7 @@ impl WebhookWorker {
         if epoch != self.epoch {
             // Read after the epoch, so that it has the last change of the previous leader.
             let stored = self.read_stored()?;
-            self.problems = Outbox { ledger: Ledger::inherit(&stored), ..Outbox::default() };
+            self.problems = Outbox { ledger: Ledger::inherit(&stored.notices), ..Outbox::default() };
             self.epoch = epoch;
             self.monitor.notifier.set_error(&stored, None);
         }
@@ -181,9 +186,17 @@ impl WebhookWorker {
         }
 
         self.outage.ledger.observe(&self.webhook, &analysis);
+        self.save_outage().await;
+
         if let Some(url) = open_url(&self.monitor.node, &self.webhook) {
             self.outage.send_due(&self.webhook, url).await;
+            self.save_outage().await;
         }
+    }
+
+    async fn save_outage(&mut self) {
+        let notice = self.outage.ledger.notices().next().cloned();
+        self.outage_file.save(notice).await;
     }
 }
 
