@@ -168,7 +168,10 @@ fn validate(settings: WebhookSettings) -> Result<(WebhookRecord, Url), HttpError
 
     let kinds = notify::list_problem_kinds();
     if let Some(unknown) = ignore.iter().find(|kind| !kinds.contains(&kind.as_str())) {
-        return Err(refuse_value("ignore", unknown, &kinds));
+        // An error has no room for all kinds.
+        let reason =
+            format!("'ignore' takes the kinds of problems in docs/operations/monitoring.md, not {unknown:?}");
+        return Err(HttpError::bad_request(reason));
     }
 
     let format = match format.as_deref() {
