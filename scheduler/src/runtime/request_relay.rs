@@ -9,13 +9,16 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use tepui_proto::tepui::operator::RelayedMessage;
 use tepui_std_ext::sync::lock;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Maximum number of waiting requests of one driver.
 const MAX_MAILBOX_REQUESTS: usize = 256;
 /// Maximum size of the waiting requests of one driver, and of all drivers.
 const MAX_MAILBOX_BYTES: usize = 2 << 20;
 const MAX_TOTAL_BYTES: usize = 64 << 20;
+
+/// Keeps viewers from filling the mailbox through which a job's owner sends commands.
+pub(crate) static VIEWER_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// A driver's name and submitter. A request never reaches a later driver of the same name with other rights.
 pub(crate) type Recipient = (String, Option<String>);

@@ -22,8 +22,8 @@ use crate::http::App;
 use crate::http::access::Caller;
 use crate::http::response::respond;
 use crate::replication::role::Role;
-use crate::runtime::request_relay::Recipient;
-use crate::view::registers::{self, runs_stream};
+use crate::runtime::request_relay::{Recipient, VIEWER_PERMITS};
+use crate::view::registers::runs_stream;
 use crate::view::viewer::{Identity, Viewer, driver_object};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,6 +75,10 @@ pub(crate) async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<R
         None => (authorize(app, caller, &latest.registry, request)?, request.body()),
     };
 
+    let permit = viewer_read.as_ref().map(|_| VIEWER_PERMITS.try_acquire()).transpose();
+    let _permit =
+        permit.map_err(|_| HttpError::too_many_requests("too many viewers wait for job drivers"))?;
+
     let mut mailbox = app.relay.open(recipient);
     let response = mailbox.send(latest.registry.epoch, body, request.read_only());
     let response =
@@ -83,7 +87,10 @@ pub(crate) async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<R
     drop((call, latest));
     budget::release_call();
     let Ok(Ok(body)) = timeout(RESPONSE_TIMEOUT, response).await else { return Ok(Vec::new()) };
-    let body = if viewer_read.is_some() { registers::to_redacted_bytes(&body) } else { body };
+    let body = match &viewer_read {
+        Some(((name, _), _)) => job_reads::filter(caller, &app.applied_state.latest().registry, name, &body),
+        None => body,
+    };
     Ok(vec![RelayedMessage { id: Some(String::new()), body: Some(body), read_only: None }])
 }
 

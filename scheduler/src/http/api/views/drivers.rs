@@ -16,16 +16,14 @@ use tepui_scheduler_core::master::drivers;
 use tepui_scheduler_core::registry::DriverRecord;
 use tepui_views::workloads::{Driver, DriverAttempt, DriverRow, Job, JobReport, JobRow, Stream};
 use tepui_views::{Detail, Page};
-use tokio::sync::Semaphore;
 
 use super::scope::{Amounts, Scope, get_webui_url, require_one, select_best, to_display_text};
 use super::{ViewRequest, ViewResult};
 use crate::monitor::{Report, is_stream};
+use crate::runtime::request_relay::VIEWER_PERMITS;
 use crate::view::{registers, tasks};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Keeps viewers from filling the mailbox through which a job's owner sends commands.
-static STATUS_PERMITS: Semaphore = Semaphore::const_new(64);
 
 #[derive(Deserialize)]
 enum StatusResponse {
@@ -197,7 +195,7 @@ async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Optio
     if driver.state() != DriverState::DriverRunning {
         return None;
     }
-    let _permit = STATUS_PERMITS.try_acquire().ok()?;
+    let _permit = VIEWER_PERMITS.try_acquire().ok()?;
 
     let body = json!({"key": "", "command": {"status": {"name": name}}}).to_string();
     let mut mailbox = scope.app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
