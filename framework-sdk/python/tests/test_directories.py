@@ -26,6 +26,14 @@ def test_an_archive_has_the_bytes_of_the_commands(tmp_path):
     assert hashlib.sha256(archive.getvalue()).hexdigest() == SHA256
 
 
+def test_an_oversized_file_is_refused_before_it_is_read(client, tmp_path):
+    (tmp_path / "migrate.toml").write_text(MIGRATION)
+    with (tmp_path / "sql").open("wb") as sparse:
+        sparse.truncate(1 << 40)
+    with pytest.raises(tepui.Invalid, match="--artifact-max-size"):
+        client.directory(tmp_path).run()
+
+
 def test_only_changes_run_and_an_update_waits_for_its_migration(client, tmp_path):
     (tmp_path / "sql").mkdir()
     (tmp_path / "sql/up").write_text("true")

@@ -54,6 +54,19 @@ pub(super) fn pack(root: &Path, name: &str, archive: impl Write) -> Result<(), A
     ended.map_err(|cause| ArtifactError::Pack { path: root.to_owned(), cause })
 }
 
+/// Returns the size of a file, or of the files below a directory. It is 0 if they cannot be read.
+pub(super) fn measure(path: &Path) -> u64 {
+    if !path.is_dir() {
+        return path.metadata().map_or(0, |metadata| metadata.len());
+    }
+
+    let sizes = list_entries(path).into_iter().flatten().map(|entry| match entry.kind {
+        EntryKind::File { bytes, .. } => bytes,
+        EntryKind::Directory | EntryKind::Link(_) => 0,
+    });
+    sizes.sum()
+}
+
 /// Returns the directory and everything below it, sorted by path.
 pub(super) fn list_entries(root: &Path) -> Result<Vec<TreeEntry>, ArtifactError> {
     let mut entries = Vec::new();

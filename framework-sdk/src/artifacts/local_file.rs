@@ -146,7 +146,7 @@ impl LocalFile {
     }
 }
 
-fn split_name(text: &str) -> (&Path, Option<&str>) {
+pub(super) fn split_name(text: &str) -> (&Path, Option<&str>) {
     match text.rsplit_once('#') {
         Some((path, name)) if !Path::new(text).exists() => (Path::new(path), Some(name)),
         _ => (Path::new(text), None),

@@ -58,6 +58,9 @@ pub fn upload<'a>(
 ) -> BoxFuture<'a, Result<Vec<Uri>, ArtifactError>> {
     Box::pin(async move {
         check_names(files.iter().map(|file| file.name.as_str()))?;
+        for file in files {
+            transfer::check_size(client, &file.name, directory::measure(&file.path)).await?;
+        }
 
         let start = Instant::now();
         let mut stored = Vec::new();
@@ -75,6 +78,16 @@ pub fn upload<'a>(
 
         Ok(stored.into_iter().map(|(file, id, _)| file.to_uri(id)).collect())
     })
+}
+
+/// Refuses a large file or directory (`PATH` or `PATH#NAME`) that exceeds the masters' limit. Reads no content.
+/// [`upload`] makes the same check, so this is for a caller that hashes its files earlier.
+///
+/// # Errors
+/// If it is too large, or no master responds.
+pub fn check_size<'a>(client: &'a Client, file: &'a str) -> BoxFuture<'a, Result<(), ArtifactError>> {
+    let (path, _) = local_file::split_name(file);
+    Box::pin(transfer::check_size(client, file, directory::measure(path)))
 }
 
 /// Confirms that a majority of the masters has the artifacts among `uris`, and restarts their grace period. Call it

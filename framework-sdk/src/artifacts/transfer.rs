@@ -28,9 +28,34 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long one master may report that it is busy or still copying.
 const PENDING_TIMEOUT: Duration = Duration::from_mins(15);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A smaller file is hashed in about the time of a request.
+const MIN_CHECKED_BYTES: u64 = 16 << 20;
 
 /// A file and the size that it had when it was hashed.
 type Content<'a> = (&'a LocalFile, u64);
+
+/// Fails if every master refuses a file of this size. Any other obstacle may not apply to content that they have.
+pub(super) async fn check_size(client: &Client, name: &str, bytes: u64) -> Result<(), ArtifactError> {
+    if bytes < MIN_CHECKED_BYTES {
+        return Ok(());
+    }
+
+    // No content has this hash, so a master checks whether it would accept the upload.
+    let path = format!("/tepui/v1/artifacts/{:064}?bytes={bytes}", 0);
+    let confirm = Request::post(path, MediaType::Json, Bytes::new()).answer_within(CHECK_INTERVAL);
+
+    client.get_master().await?;
+    let mut refusal = None;
+    for master in client.caller().detector().masters() {
+        match client.caller().transport().send(&master, &confirm).await {
+            Ok(response) if response.status == 413 => {
+                refusal = Some(format!("{master}: {}", response.reason()))
+            }
+            _ => return Ok(()),
+        }
+    }
+    refusal.map_or(Ok(()), |reason| Err(ArtifactError::NotStored { name: name.to_owned(), reason }))
+}
 
 /// Returns once a majority of the masters has the artifact. Without `content`, one of them must have it already.
 pub(super) async fn store(

@@ -4,6 +4,8 @@ use std::path::Path;
 
 use tepui_job_file::json;
 use tepui_jobs::job_file::{JobFile, JobFileError};
+use tepui_sdk::artifacts;
+use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::job::read_job_text;
 
@@ -78,6 +80,27 @@ impl<'a> WorkloadFile<'a> {
         self.kind == FileKind::Stream
     }
 
+    /// Refuses an upload of `fetch` or of `flags` that is too large, before [`Self::parse_job`] would hash it.
+    pub async fn check_sizes(&self, client: &Client, flags: &[String]) -> Result<()> {
+        let mut files = flags.to_vec();
+        for path in JobFile::list_local_fetches(&self.text) {
+            files.push(self.find_dir().join(path).display().to_string());
+        }
+
+        for file in files {
+            artifacts::check_size(client, &file).await?;
+        }
+        Ok(())
+    }
+
+    fn find_dir(&self) -> &Path {
+        // A pipe such as /dev/stdin has no files beside it.
+        let dir = self.path.parent().filter(|dir| {
+            *dir != Path::new("/dev") && !dir.starts_with("/dev/fd") && !dir.starts_with("/proc")
+        });
+        dir.unwrap_or(Path::new(""))
+    }
+
     /// Validates the file as a service or a batch job, and reports its warnings.
     pub fn parse_job(&self) -> Result<JobFile> {
         let file_name = self.path.display();
@@ -87,11 +110,7 @@ impl<'a> WorkloadFile<'a> {
             "{file_name} describes a stream; check it with `tepui stream plan`, or run it with `tepui job run`"
         );
 
-        // A pipe such as /dev/stdin has no files beside it.
-        let dir = self.path.parent().filter(|dir| {
-            *dir != Path::new("/dev") && !dir.starts_with("/dev/fd") && !dir.starts_with("/proc")
-        });
-        let mut parsed = JobFile::parse_in(&self.text, dir.unwrap_or(Path::new("")));
+        let mut parsed = JobFile::parse_in(&self.text, self.find_dir());
         if self.is_json {
             parsed = parsed.map(JobFile::without_lines).map_err(JobFileError::without_lines);
         }

@@ -61,6 +61,13 @@ impl JobFile {
         Self::read(text, Some(dir)).map_err(|(ReadError::Invalid(error) | ReadError::NeedsHost(error))| error)
     }
 
+    /// Returns the relative paths in `fetch` without reading them. Reports no mistake.
+    pub fn list_local_fetches(text: &str) -> Vec<String> {
+        let table = parse_toml(text).unwrap_or_default();
+        let spec = read::read_job(&mut Section::root(table, &[KEYS], &mut Vec::new()));
+        spec.task.fetch.into_iter().map(|entry| entry.uri).filter(|uri| local_files::is_local(uri)).collect()
+    }
+
     /// Without `dir`, nothing on this host is read.
     fn read(text: &str, dir: Option<&Path>) -> Result<Self, ReadError> {
         // A shell would take the CR in a multi-line command for part of a word.

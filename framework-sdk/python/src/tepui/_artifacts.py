@@ -15,13 +15,15 @@ from urllib.parse import quote
 from . import _directory
 from ._config import StrPath
 from ._transport import Effect, Request, Transport
-from .errors import Invalid, NotFound, Unavailable
+from .errors import ApiError, Invalid, NotFound, Unavailable
 
 CHUNK_BYTES = 256 << 10
 # Longer than a master waits for the other masters.
 RESPONSE_TIMEOUT = 20.0
 REPLICATION_TIMEOUT = 15 * 60.0
 POLL_INTERVAL = 0.2
+# A smaller file is hashed in about the time of a request.
+MIN_CHECKED_BYTES = 16 << 20
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,7 @@ def upload_file(transport: Transport, path: Path, name: str, key: str) -> Artifa
         if not stat.S_ISREG(mode):
             reason = "is not a regular file; name each file, or an archive"
             raise Invalid(f"{key}: {path} {reason}", code="invalid_file", key=key)
+        _check_size(transport, path.stat().st_size)
         return Artifact(_store(transport, lambda: path.open("rb")), name, bool(mode & 0o111))
     except OSError as error:
         raise Invalid(f"{key}: cannot read {path}: {error.strerror}", code="invalid_file", key=key) from None
@@ -90,6 +93,20 @@ def _check_name(name: str, key: str) -> None:
     if any(part in ("", ".", "..") for part in name.split("/")) or name.split("/")[0] in ("stdout", "stderr"):
         reason = "it must be a relative path without `.` or `..`, and not stdout or stderr"
         raise Invalid(f"{key}: {name!r} cannot be a file's name in the sandbox: {reason}", code="invalid_file", key=key)
+
+
+def _check_size(transport: Transport, size: int) -> None:
+    """Refuses an oversized file before it is hashed. Any other obstacle may not apply to content that is stored."""
+    if size < MIN_CHECKED_BYTES:
+        return
+
+    # No content has this hash, so the master checks whether it would accept the upload.
+    path = "/tepui/v1/artifacts/" + "0" * 64
+    try:
+        transport.call(Request("POST", path, Effect.READ, {"bytes": size}, attempt_timeout=RESPONSE_TIMEOUT))
+    except ApiError as error:
+        if error.status == 413:
+            raise
 
 
 def _store(transport: Transport, open_content: Callable[[], IO[bytes]]) -> str:

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use tepui_job_file::json;
 use tepui_jobs::job_file::JobFile;
 use tepui_proto::artifact::ArtifactId;
+use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
 use tepui_streaming::job::{decode_job_text, read_job_text};
 use tepui_streaming::submit::{driver_spec, list_python_files};
@@ -56,6 +57,21 @@ impl WorkloadSet {
             }
         }
         Self::arrange(members, failures)
+    }
+
+    /// Refuses uploads that are too large, before [`Self::read`] would hash them. That reports all other mistakes.
+    pub async fn check_sizes(dir: &Path, client: &Client) -> Result<()> {
+        let mut paths = list_files(dir).unwrap_or_default();
+        check_count(paths.len())?;
+        paths.retain(|path| path.is_file());
+
+        for path in paths {
+            let Ok(file) = WorkloadFile::read(&path, Notices::default()) else { continue };
+            let checked = file.check_sizes(client, &[]).await;
+            checked
+                .with_context(|| format!("nothing was changed: check the uploads of {}", path.display()))?;
+        }
+        Ok(())
     }
 
     /// Reads the names and texts of another host's files. No path is opened or resolved.

@@ -77,6 +77,14 @@ async fn run_delivers_files_unchanged_and_explains_what_it_cannot_upload() -> an
     ] {
         assert_fails(fixture.tepui(&format!("submit --file {flag} -- true")).await, expected);
     }
+
+    // This sparse file is too large to be hashed before the commands time out.
+    fs::File::create(fixture.home.path().join("huge"))?.set_len(1 << 40)?;
+    fixture.write("plain", "name = 'a'\nkind = 'batch'\ncommand = 'true'")?;
+    fixture.write("a.toml", "name = 'a'\nkind = 'batch'\ncommand = 'true'\nfetch = ['./huge']")?;
+    for line in ["run --file huge -- true", "job run plain --file huge#x", "job run a.toml", "job plan ."] {
+        assert_fails(fixture.tepui(line).await, "--artifact-max-size is 1048576");
+    }
     assert_eq!(fixture.test.operator()?.get_drivers(None).await?, []);
     Ok(())
 }

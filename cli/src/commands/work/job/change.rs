@@ -67,9 +67,11 @@ impl ChangeArgs {
             return Box::pin(stream::change::run(&file.parse_stream()?, flags, self)).await;
         }
 
+        let scope = self.driver.to_scope()?;
+        file.check_sizes(scope.client(), &flags.list()).await?;
+
         let mut file = file::parse(&file, flags)?;
         let if_exists = if if_exists == IfExistsFlag::Attach { IfExists::Attach } else { IfExists::Update };
-        let scope = self.driver.to_scope()?;
         let outcome =
             Box::pin(jobs::submit(&scope, &mut file, Some(&self.driver.client), if_exists, &generate_key()))
                 .await?;

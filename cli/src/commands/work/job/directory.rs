@@ -64,8 +64,11 @@ fn read(dir: &Path, uploads: &UploadFlags) -> anyhow::Result<WorkloadSet> {
 }
 
 async fn compare(dir: &Path, uploads: &UploadFlags, args: &DriverArgs) -> anyhow::Result<SetPlan> {
+    let scope = args.to_scope()?;
+    WorkloadSet::check_sizes(dir, scope.client()).await?;
+
     let set = read(dir, uploads)?;
-    Ok(Box::pin(sets::plan(&args.to_scope()?, set, Some(&args.client))).await?)
+    Ok(Box::pin(sets::plan(&scope, set, Some(&args.client))).await?)
 }
 
 async fn apply(plan: &mut SetPlan, args: &ChangeArgs) -> anyhow::Result<()> {

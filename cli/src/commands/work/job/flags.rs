@@ -46,10 +46,14 @@ impl UploadFlags {
         self.files.is_empty() && self.archives.is_empty() && !self.clear_files
     }
 
+    /// Returns the values of --file, then those of --archive.
+    pub(super) fn list(&self) -> Vec<String> {
+        [self.files.as_slice(), self.archives.as_slice()].concat()
+    }
+
     /// Adds the files to a job, without contacting a master.
     pub(super) fn add_to_job(&self, job: &mut JobFile) -> anyhow::Result<()> {
-        let all = [self.files.as_slice(), self.archives.as_slice()].concat();
-        let mut files = files::parse_all(&all, &output::notices())?;
+        let mut files = files::parse_all(&self.list(), &output::notices())?;
         let archives = files.split_off(self.files.len());
 
         job.spec.clear_uploads = self.clear_files;
