@@ -14,6 +14,9 @@ const SERVICE: &str = "name = 'api'\nkind = 'service'\nafter = ['migrate']\ncomm
                        update.min_healthy_time = '100ms'\n";
 const STREAM: &str = "name = 'copy'\nsink.kind = 'stdout'\nexecutors.count = 1\n\
                       source = { kind = 'files', path = 'in', columns = [{ name = 'n' }] }\n";
+const JOIN: &str = "name = 'join'\nsink.kind = 'stdout'\nexecutors.count = 1\noperators = [{ join = 't' }]\n\
+                    source = { kind = 'generator', partitions = 1, records_per_second = 1 }\n\
+                    tables.t = { path = 't.csv', key = 'seq', columns = [{ name = 'label' }] }\n";
 
 async fn list_actions(cluster: &JobCluster, line: &str) -> Result<String> {
     let report = cluster.json(line).await?;
@@ -61,5 +64,22 @@ async fn a_directory_is_checked_whole_and_only_its_changes_run() -> Result<()> {
     cluster.write("app/api.toml", &SERVICE.replace("1000", "2000"))?;
     cluster.expect_failure("run app", "app/api.toml was not applied").await?;
     assert_contains(&cluster.run("plan app").await?, "job api: would be updated in command");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uploaded_table_follows_its_content_and_not_its_checkout() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    for (dir, label) in [("first", "a"), ("same", "a"), ("edited", "b")] {
+        fs::create_dir_all(cluster.path(dir))?;
+        cluster.write(&format!("{dir}/join.toml"), JOIN)?;
+        cluster.write(&format!("{dir}/t.csv"), &format!("seq,label\n1,{label}\n"))?;
+    }
+
+    cluster.run("run first/join.toml --file first/t.csv").await?;
+    assert_eq!(list_actions(&cluster, "run same").await?, "unchanged join");
+    assert_contains(&cluster.run("plan edited").await?, "would be updated in file t.csv");
+    assert_eq!(list_actions(&cluster, "run edited").await?, "update join");
+    assert_eq!(list_actions(&cluster, "run edited").await?, "unchanged join");
     Ok(())
 }

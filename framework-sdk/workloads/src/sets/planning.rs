@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use tepui_jobs_core::spec::{JobKind, JobSpec};
 use tepui_jobs_core::{JobState, JobStatus};
+use tepui_streaming::submit::list_uploaded_files;
 
 use super::failures::{FileFailures, concerns_all_files};
 use super::reading::{SetMember, Workload, WorkloadSet, describe_duplicate};
 use super::step::{SetAction, SetStep, StepReport, runs_once, to_source};
 use crate::api;
-use crate::error::{Context, Result, require};
+use crate::error::{Context, Result, WorkloadError, require};
 use crate::jobs::{self, JobDirectory, JobHandle, JobScope, SparkInstaller, WaitGoal};
 use crate::requester::Requester;
 use crate::streams::{self, HostOptions, Replacement};
@@ -115,7 +116,15 @@ fn create_step(scope: &JobScope, lookups: &Arc<JobDirectory>, member: SetMember)
         kind: member.workload.kind(),
         ..StepReport::default()
     };
-    SetStep { member, report, job: None, scope, needs_submission: false, stays_stopped: false }
+    SetStep {
+        member,
+        report,
+        job: None,
+        scope,
+        needs_submission: false,
+        stays_stopped: false,
+        uploads: Vec::new(),
+    }
 }
 
 async fn plan_job(step: &mut SetStep, earlier: &[SetStep], spark: Option<&dyn SparkInstaller>) -> Result<()> {
@@ -177,7 +186,13 @@ async fn plan_stream(step: &mut SetStep) -> Result<()> {
         "--owner does not apply to a stream; use `tepui stream submit`"
     );
 
-    let host = HostOptions::default();
+    if document.is_none() {
+        let file = std::path::absolute(&step.member.file).context("resolve its directory")?;
+        step.uploads = Box::pin(list_uploaded_files(step.scope.client(), job)).await?;
+        step.uploads.retain(|upload| file.parent().is_some_and(|dir| upload.path.starts_with(dir)));
+    }
+
+    let host = HostOptions { files: &step.uploads, ..HostOptions::default() };
     let source = to_source(job, document.as_ref(), &host);
     let compared = Box::pin(streams::compare(&step.scope.requester, source, Replacement::UPDATE_OWN)).await?;
     require!(
@@ -186,6 +201,11 @@ async fn plan_stream(step: &mut SetStep) -> Result<()> {
         "the stream would run in role {}, because --role does not apply to it; set `role` in the file",
         compared.role
     );
+    if let Some(key) = &compared.lost_upload {
+        let message = "the stream reads an uploaded file here, and would now read this path on the agents; run its \
+                       file alone, with --file or --clear-files";
+        return Err(WorkloadError::invalid_key(key, message.to_owned()));
+    }
 
     let report = &mut step.report;
     if !compared.exists {

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use tepui_jobs_core::spec::{JobKind, JobSpec};
 use tepui_proto::artifact::ArtifactId;
+use tepui_sdk::artifacts::LocalFile;
 use tepui_streaming::Job;
 
 use super::reading::{SetMember, Workload};
@@ -51,6 +52,8 @@ pub struct SetStep {
     pub(super) needs_submission: bool,
     /// Whether an unchanged job was stopped on request.
     pub(super) stays_stopped: bool,
+    /// The files of the directory that replace a stream's earlier uploads.
+    pub(super) uploads: Vec<LocalFile>,
 }
 
 impl SetAction {
@@ -124,7 +127,7 @@ impl SetStep {
                 Ok(outcome.warnings)
             }
             Workload::Stream(job, document) => {
-                let host = HostOptions::default();
+                let host = HostOptions { files: &self.uploads, ..HostOptions::default() };
                 let source = to_source(job, document.as_ref(), &host);
                 let (outcome, _) =
                     Box::pin(streams::submit(&self.scope.requester, source, Replacement::UPDATE_OWN)).await?;

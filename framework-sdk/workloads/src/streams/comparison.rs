@@ -20,11 +20,14 @@ pub struct StreamComparison {
     pub exists: bool,
     /// `stopped`, `finished`, `failed` or `killed`, if the stream no longer runs.
     pub ended: Option<String>,
-    /// The keys whose values differ.
+    /// The keys whose values differ, and `file NAME` for each upload that does.
     pub changes: Vec<String>,
     /// Whether the file has a password, which only the masters can compare.
     #[serde(skip)]
     pub has_password: bool,
+    /// A key that names an upload on the cluster, and would name a path on the agents.
+    #[serde(skip)]
+    pub lost_upload: Option<String>,
 }
 
 /// Makes all checks of a submission, and uploads its files. Changes no stream.
@@ -45,54 +48,65 @@ pub async fn compare(
     };
 
     let text = job_text_of(&spec.to_redacted()).unwrap_or_default();
-    let stored = previous.spec.as_ref().and_then(job_text_of);
+    let stored = previous.spec.as_ref().and_then(job_text_of).map(|text| parse_flat(&text));
+    let wanted = parse_flat(&text);
     Ok(StreamComparison {
         name: job.name,
         role: spec.role().to_owned(),
         exists: stored.is_some(),
         ended,
-        changes: stored.map(|stored| list_changed_keys(&stored, &text)).unwrap_or_default(),
+        changes: stored.as_ref().map(|stored| list_changed_keys(stored, &wanted)).unwrap_or_default(),
         has_password: text.contains(REDACTED),
+        lost_upload: stored.and_then(|stored| find_lost_upload(&stored, &wanted)),
     })
 }
 
-fn list_changed_keys(before: &str, after: &str) -> Vec<String> {
-    let [before, after] = [before, after].map(|text| {
-        let mut table: Table = text.parse().unwrap_or_default();
-        let uploads = take_upload_paths(&mut table);
+/// The values of a stream file by their full keys.
+type FlatFile = BTreeMap<String, FlatValue>;
 
-        let mut values = BTreeMap::new();
-        for (key, value) in table {
-            flatten(key, value, &uploads, &mut values);
-        }
-        values
-    });
+#[derive(PartialEq, Eq)]
+enum FlatValue {
+    /// The name of the upload that a path stands for. The path itself differs between checkouts.
+    Upload(String),
+    Other(String),
+}
 
+fn list_changed_keys(before: &FlatFile, after: &FlatFile) -> Vec<String> {
     let changed = before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key));
     let keys: BTreeSet<_> = changed.filter_map(|key| key.split('[').next()).collect();
     keys.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns the names of the uploads by their paths on the submitter's host, which differ between checkouts.
-fn take_upload_paths(table: &mut Table) -> BTreeMap<String, Value> {
-    let mut names = BTreeMap::new();
-    let artifacts = table.get_mut("artifacts").and_then(Value::as_array_mut).into_iter().flatten();
-    for artifact in artifacts.filter_map(Value::as_table_mut) {
-        if let Some(Value::Array(paths)) = artifact.remove("paths")
-            && let Some(name) = artifact.get("name")
-        {
-            names.extend(paths.iter().filter_map(Value::as_str).map(|path| (path.to_owned(), name.clone())));
-        }
-    }
-    names
+fn find_lost_upload(before: &FlatFile, after: &FlatFile) -> Option<String> {
+    let is_lost = |key: &&String| {
+        matches!((before.get(*key), after.get(*key)), (Some(FlatValue::Upload(_)), Some(FlatValue::Other(_))))
+    };
+    before.keys().find(is_lost).cloned()
 }
 
-fn flatten(
-    key: String,
-    value: Value,
-    uploads: &BTreeMap<String, Value>,
-    values: &mut BTreeMap<String, String>,
-) {
+fn parse_flat(text: &str) -> FlatFile {
+    let mut table: Table = text.parse().unwrap_or_default();
+    let mut values = FlatFile::new();
+    let mut uploads = BTreeMap::new();
+
+    let artifacts = table.remove("artifacts");
+    for artifact in artifacts.iter().filter_map(Value::as_array).flatten() {
+        let name = artifact.get("name").and_then(Value::as_str).unwrap_or_default();
+        let paths = artifact.get("paths").and_then(Value::as_array).into_iter().flatten();
+        uploads.extend(paths.filter_map(Value::as_str).map(|path| (path, name)));
+
+        let is_executable = artifact.get("executable").and_then(Value::as_bool).unwrap_or(false);
+        let content = format!("{:?} {is_executable}", artifact.get("sha256"));
+        values.insert(format!("file {name}"), FlatValue::Other(content));
+    }
+
+    for (key, value) in table {
+        flatten(key, value, &uploads, &mut values);
+    }
+    values
+}
+
+fn flatten(key: String, value: Value, uploads: &BTreeMap<&str, &str>, values: &mut FlatFile) {
     match value {
         Value::Table(table) if !table.is_empty() => {
             for (name, inner) in table {
@@ -105,8 +119,11 @@ fn flatten(
             }
         }
         value => {
-            let upload = value.as_str().and_then(|path| uploads.get(path));
-            values.insert(key, upload.unwrap_or(&value).to_string());
+            let flat = match value.as_str().and_then(|path| uploads.get(path)) {
+                Some(&name) => FlatValue::Upload(name.to_owned()),
+                None => FlatValue::Other(value.to_string()),
+            };
+            values.insert(key, flat);
         }
     }
 }
@@ -119,8 +136,14 @@ mod tests {
     fn the_place_of_a_checkout_matters_only_for_paths_that_are_not_uploaded() {
         let text = "tables.t.path = '/a/t.csv'\nsink.path = '/a/out'\n\
                     artifacts = [{ name = 't.csv', sha256 = '1', paths = ['/a/t.csv'] }]";
-        assert!(list_changed_keys(text, &format!("# A comment.\n{text}")).is_empty());
-        assert_eq!(list_changed_keys(text, &text.replace("/a/", "/b/")), ["sink.path"]);
-        assert_eq!(list_changed_keys(text, &text.replace("'1'", "'2'")), ["artifacts"]);
+        let before = parse_flat(text);
+        let edit = |from: &str, to: &str| parse_flat(&text.replace(from, to));
+
+        assert!(list_changed_keys(&before, &edit("\n", " # A comment.\n")).is_empty());
+        assert_eq!(list_changed_keys(&before, &edit("/a/", "/b/")), ["sink.path"]);
+        assert_eq!(list_changed_keys(&before, &edit("'1'", "'2'")), ["file t.csv"]);
+
+        assert_eq!(find_lost_upload(&before, &edit("/a/", "/b/")), None);
+        assert_eq!(find_lost_upload(&before, &edit("= '/a/", "= '/b/")).unwrap(), "tables.t.path");
     }
 }

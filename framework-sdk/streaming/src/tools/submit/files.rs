@@ -119,6 +119,23 @@ async fn list_inherited(client: &Client, job: &Job) -> anyhow::Result<Vec<JobArt
     Ok(inherited)
 }
 
+/// Returns the files on this host that `job` names in settings whose file the previous submission uploaded.
+///
+/// # Errors
+/// If the previous submission cannot be looked up.
+pub async fn list_uploaded_files(client: &Client, job: &Job) -> anyhow::Result<Vec<LocalFile>> {
+    let Some(previous) = find_previous(client, &job.name).await? else { return Ok(Vec::new()) };
+    let find_file = |artifact: &JobArtifact| {
+        let (key, _) = previous.paths().find(|(_, path)| artifact.has_path(path))?;
+        let (_, path) = job.paths().find(|(other, _)| *other == key)?;
+        LocalFile::named(path, &artifact.name).ok()
+    };
+
+    // Every submission uploads the Python files.
+    let uploads = previous.artifacts.iter().filter(|artifact| !python::is_python_file(&previous, artifact));
+    Ok(uploads.filter_map(find_file).collect())
+}
+
 /// Returns the job as it was last submitted, if this version can read it.
 pub(crate) async fn find_previous(client: &Client, name: &str) -> anyhow::Result<Option<Job>> {
     let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
