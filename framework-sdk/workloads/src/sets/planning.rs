@@ -123,6 +123,7 @@ fn create_step(scope: &JobScope, lookups: &Arc<JobDirectory>, member: SetMember)
         scope,
         needs_submission: false,
         stays_stopped: false,
+        run_started_at_ms: 0,
         uploads: Vec::new(),
     }
 }
@@ -164,6 +165,7 @@ async fn plan_job(step: &mut SetStep, earlier: &[SetStep], spark: Option<&dyn Sp
     if let Some(status) = status {
         report.version = Some(status.summary.version);
         report.run = status.runs.last().map(|run| run.run);
+        step.run_started_at_ms = status.runs.last().map_or(0, |run| run.started_at_ms);
         match status.summary.state {
             _ if step.needs_submission => {}
             JobState::Failed => report.note = Some(describe_end("failed")),

@@ -52,6 +52,8 @@ pub struct SetStep {
     pub(super) needs_submission: bool,
     /// Whether an unchanged job was stopped on request.
     pub(super) stays_stopped: bool,
+    /// When the job's latest run started. The numbers of versions and runs repeat after a purge.
+    pub(super) run_started_at_ms: u64,
     /// The files of the directory that replace a stream's earlier uploads.
     pub(super) uploads: Vec<LocalFile>,
 }
@@ -111,7 +113,7 @@ impl SetStep {
             Workload::Job(file) => {
                 let is_new_run = report.action == SetAction::Create && runs_once(&file.spec);
                 let if_exists = if is_new_run { IfExists::Attach } else { IfExists::Update };
-                let key = choose_key(&file.spec, report);
+                let key = choose_key(&file.spec, report, self.run_started_at_ms);
 
                 let mut outcome = Box::pin(jobs::submit(&self.scope, file, None, if_exists, &key)).await?;
                 if outcome.attached {
@@ -154,10 +156,11 @@ pub(super) fn to_source<'a>(
 }
 
 /// Clients that have planned the same run use the same idempotency key, so that it starts once.
-fn choose_key(spec: &JobSpec, planned: &StepReport) -> String {
+fn choose_key(spec: &JobSpec, planned: &StepReport, run_started_at_ms: u64) -> String {
     match planned.version.zip(planned.run) {
         Some((version, run)) if runs_once(spec) => {
-            ArtifactId::from_content(format!("{version} {run} {}", spec.encode()).as_bytes()).to_string()
+            let change = format!("{version} {run} {run_started_at_ms} {}", spec.encode());
+            ArtifactId::from_content(change.as_bytes()).to_string()
         }
         _ => uuid::Uuid::new_v4().simple().to_string(),
     }
