@@ -43,13 +43,16 @@ pub(super) async fn warn_if_run_once(notices: &Notices, job: &JobHandle, spec: &
         // The submission reports a driver that does not respond.
         let Ok(Ok(status)) = timeout(LOOKUP_TIMEOUT, dependency.find_status(Some(0))).await else { return };
         if status.is_some_and(|status| status.summary.is_recurring()) {
-            return notices.warn(&format!(
-                "job {} runs only once, although job {name} has a schedule; \
-                 to follow every run of the first job in `after`, set schedule = \"{FOLLOW_CRON}\"",
-                job.name
-            ));
+            return notices.warn(&describe_single_run(&job.name, name));
         }
     }
+}
+
+pub(crate) fn describe_single_run(job: &str, dependency: &str) -> String {
+    format!(
+        "job {job} runs only once, although job {dependency} has a schedule; \
+         to follow every run of the first job in `after`, set schedule = \"{FOLLOW_CRON}\""
+    )
 }
 
 /// Says which version a rerun uses. The change is committed, so a failure here is no error.

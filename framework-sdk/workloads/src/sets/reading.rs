@@ -13,9 +13,10 @@ use tepui_streaming::submit::{driver_spec, list_python_files};
 
 use super::failures::{FileFailures, concerns_all_files};
 use super::order;
+use super::step::runs_once;
 use crate::document::Document;
 use crate::error::{Context, Result, WorkloadError, require};
-use crate::jobs::download_source;
+use crate::jobs::{describe_single_run, download_source};
 use crate::requester::{Notices, Requester};
 use crate::workload_file::{WorkloadFile, has_stream_key, is_unrelated};
 
@@ -99,6 +100,7 @@ impl WorkloadSet {
             if let Err(error) = check_member(member, &members[..index]) {
                 failures.add(&member.file, error);
             }
+            warn_if_run_once(member, &members);
         }
 
         let sorted = order::sort(members.len(), |member, other| members[member].depends_on(&members[other]));
@@ -235,6 +237,17 @@ fn check_member(member: &SetMember, earlier: &[SetMember]) -> Result<()> {
     let message = "the next run of the directory would not find this job, and start it again; remove the key, or \
                    move the file";
     Err(WorkloadError::invalid_key(key, message.to_owned()))
+}
+
+/// A plan warns only of a schedule that is on the cluster already.
+fn warn_if_run_once(member: &SetMember, all: &[SetMember]) {
+    let has_schedule =
+        |other: &SetMember| other.workload.as_job().is_some_and(|job| job.spec.schedule.is_some());
+    if member.workload.as_job().is_some_and(|job| runs_once(&job.spec))
+        && let Some(other) = all.iter().find(|other| member.depends_on(other) && has_schedule(other))
+    {
+        member.notices.warn(&describe_single_run(member.workload.name(), other.workload.name()));
+    }
 }
 
 pub(super) fn describe_duplicate(other: &SetMember) -> WorkloadError {
