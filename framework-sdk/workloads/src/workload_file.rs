@@ -156,10 +156,10 @@ pub(crate) fn has_stream_key(text: &str) -> bool {
 }
 
 /// Returns whether a file is another program's, such as `pyproject.toml`. A job and a stream each need two of the keys
-/// that decide this, so one misspelled key hides neither.
+/// that decide this, so one misspelled key hides neither. An empty file may be a job that failed to be generated.
 pub(crate) fn is_unrelated(text: &str) -> bool {
     let decides = |key: &str| key == "kind" || JOB_KEYS.contains(&key) || STREAM_KEYS.contains(&key);
-    list_keys(text).is_some_and(|keys| !keys.iter().any(|key| decides(key)))
+    !text.trim().is_empty() && list_keys(text).is_some_and(|keys| !keys.iter().any(|key| decides(key)))
 }
 
 fn is_marathon_app(text: &str) -> bool {

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Result;
 
 use crate::cluster::JobCluster;
-use crate::streams::assert_contains;
+use crate::streams::{assert_contains, run_as};
 
 const MIGRATION: &str =
     "name = 'migrate'\nkind = 'batch'\nfetch = ['./sql']\ncommand = 'sh sql/up >> $DIR/runs'\n";
@@ -40,10 +40,15 @@ async fn a_directory_is_checked_whole_and_only_its_changes_run() -> Result<()> {
         cluster.write(&format!("app/{name}"), text)?;
     }
 
+    cluster.write("app/seed.toml", "")?;
+    let errors = run_as(&cluster.0, None, "job validate app", 1).await?;
+    assert_contains(&errors, "invalid job file app/seed.toml");
+
     cluster.write("app/seed.toml", &SEED.replace("migrate", "absent"))?;
     cluster.expect_failure("run app", "app/seed.toml: line 3: after: there is no job 'absent'").await?;
     assert_contains(&cluster.run("status").await?, "no jobs");
-    assert_contains(&cluster.run("validate app/copy.toml").await?, "stream copy is valid");
+    let verdict = run_as(&cluster.0, None, "job validate app/copy.toml", 0).await?;
+    assert_contains(&verdict, "stream copy is valid");
     assert_contains(&cluster.run("plan app/copy.toml").await?, "stream copy is new");
 
     cluster.write("app/seed.toml", SEED)?;
