@@ -122,6 +122,9 @@ async fn a_team_works_through_one_port_of_a_standby() -> Result<()> {
     }
     let as_etl = |line: &'static str| laptop.run("etl", line, Stdio::null());
 
+    let raft: Value = serde_json::from_str(&as_etl("raft status --output json").await?)?;
+    assert_eq!(raft["masters"].as_array().map(Vec::len), Some(3), "{raft}");
+
     std::fs::write(laptop.dir.join("note"), "uploaded\n")?;
     assert!(as_etl("run --file note -- cat note").await?.contains("uploaded"));
 

@@ -29,6 +29,13 @@ pub(super) struct MasterReport {
     pub(super) error: Option<String>,
 }
 
+impl MasterReport {
+    fn advertised_address(&self) -> Option<&str> {
+        let status = self.status.as_ref()?;
+        status.members.iter().find(|member| member.node_id == status.node_id)?.api_addr.as_deref()
+    }
+}
+
 /// Queries every master and prints the combined status.
 ///
 /// # Errors
@@ -67,7 +74,20 @@ pub(super) async fn query_all(
     others.retain(|address| !masters.contains(address) && !is_listed(&reports, address));
 
     reports.extend(query(client, &others).await.0);
+    remove_aliases(&mut reports);
     Ok(reports)
+}
+
+/// Drops the report from a forwarded port or a load balancer if that master has also responded at its own address.
+fn remove_aliases(reports: &mut Vec<MasterReport>) {
+    let identify = |report: &MasterReport| {
+        report.status.as_ref().map(|status| (status.cluster_id.clone(), status.node_id))
+    };
+    let is_at_own_address =
+        |report: &MasterReport| report.advertised_address() == Some(report.address.as_str());
+
+    let known: Vec<_> = reports.iter().filter(|report| is_at_own_address(report)).map(identify).collect();
+    reports.retain(|report| is_at_own_address(report) || !known.contains(&identify(report)));
 }
 
 async fn query(
@@ -95,8 +115,5 @@ async fn query(
 
 /// Returns whether the member at `address` has already responded, possibly under another address.
 fn is_listed(reports: &[MasterReport], address: &str) -> bool {
-    reports.iter().filter_map(|report| report.status.as_ref()).any(|status| {
-        let own = status.members.iter().find(|member| member.node_id == status.node_id);
-        own.is_some_and(|member| member.api_addr() == address)
-    })
+    reports.iter().any(|report| report.advertised_address() == Some(address))
 }
