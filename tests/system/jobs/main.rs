@@ -6,6 +6,7 @@ mod directories;
 mod driver;
 mod limits;
 mod names;
+mod python_image;
 mod schedules;
 mod sharing;
 mod stack;

@@ -625,7 +625,7 @@ impl FrameworkScheduler {
             command: Some(attach_program(&self.job, command)),
             ..v1::TaskInfo::default()
         };
-        attach_image(&self.job, &mut info);
+        attach_image(&self.job, user, &mut info);
         demands::describe_executor(&self.job, offer).add_to(&mut info);
         info
     }

@@ -20,11 +20,13 @@ const NEEDS_EXECUTABLE: &str = "TEPUI_NEEDS_EXECUTABLE";
 const IMAGE_COMMAND: &str = "cd \"$MESOS_SANDBOX\" && exec $TEPUI_LOADER \"$TEPUI_BIN\" stream-executor";
 
 /// Makes an executor's task run in the job's image, if it has one.
-pub(crate) fn attach_image(job: &Job, task: &mut v1::TaskInfo) {
+pub(crate) fn attach_image(job: &Job, driver_user: impl FnOnce() -> String, task: &mut v1::TaskInfo) {
     let Some(module) = job.python.as_ref().filter(|module| module.image.is_some()) else { return };
 
     let command = task.command.get_or_insert_default();
     command.value = Some(IMAGE_COMMAND.to_owned());
+    // Otherwise the image's user may apply, who owns neither the job's directories nor its WALs.
+    command.user.get_or_insert_with(driver_user);
     environment::set(command, NEEDS_EXECUTABLE, "1".to_owned());
     if let Some(name) = &module.image_secret {
         let credentials = parse_binding(&format!("{name},env={REGISTRY_AUTH_VARIABLE}"));
@@ -112,7 +114,8 @@ mod tests {
         );
         let job = Job::from_toml_str(&text).unwrap().with_sandbox(Path::new("/box")).unwrap();
         let mut task = v1::TaskInfo::default();
-        attach_image(&job, &mut task);
+        attach_image(&job, || "ana".to_owned(), &mut task);
+        assert_eq!(task.command.unwrap().user(), "ana");
 
         let volumes = task.container.unwrap().volumes;
         let volumes: Vec<_> = volumes.iter().map(|volume| (volume.host_path(), volume.mode())).collect();
