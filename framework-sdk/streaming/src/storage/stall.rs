@@ -151,7 +151,10 @@ impl StallTracker {
         let mut long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD).peekable();
         let cause = long.peek()?.0.cause();
 
+        // The advice for missing executors would mislead once their cause is known.
+        let lacks_python = long.clone().any(|(reason, _)| *reason == StallReason::Python);
         let texts: Vec<String> = long
+            .filter(|(reason, _)| !lacks_python || **reason != StallReason::Executors)
             .map(|(reason, stall)| {
                 format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no response yet"))
             })
@@ -167,6 +170,15 @@ mod tests {
 
     use super::*;
     use crate::tools::local::MemoryRegister;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_interpreter_explains_the_missing_executors() {
+        let stalls = StallTracker::default();
+        stalls.begin(StallReason::Executors);
+        stalls.set(StallReason::Python, Some("not installed"));
+        sleep(REPORT_THRESHOLD).await;
+        assert_eq!(stalls.describe().unwrap().1, "Python: not installed");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn long_waits_are_reported_until_they_end() {
