@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use tepui_proto::outcome::{ERROR_CLASS_HEADER, ErrorClass};
 use tepui_std_ext::sync::lock;
 use tepui_tls::resolver;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{SendError, Transport, TransportError, read_response};
 use crate::master_detector::authority;
@@ -22,6 +22,8 @@ use crate::master_detector::authority;
 const HEAD_START: Duration = Duration::from_millis(150);
 /// Above the time for connecting, and below that after which the detector calls the outcome of a request unknown.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
+/// What the entrances still get when the direct route fails late.
+const MIN_SEARCH_TIME: Duration = Duration::from_millis(500);
 /// A route through an entrance is then chosen again, because a master that hangs causes no error.
 const ENTRANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// More than any real cluster has masters.
@@ -149,6 +151,7 @@ impl Transport {
         bases: Vec<String>,
         direct: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<String>, E> {
+        let started = Instant::now();
         let head_start = if self.uses_tunnel() { Duration::ZERO } else { HEAD_START };
         let mut direct = Box::pin(direct);
         let mut search = Box::pin(self.probe_bases(bases));
@@ -172,17 +175,16 @@ impl Transport {
                     Err(error) => break error,
                 },
                 accepts = &mut connecting, if accepts_connections.is_none() => accepts_connections = Some(accepts),
-                found = &mut delayed_search => {
-                    if found.is_some() && accepts_connections != Some(true) {
-                        return Ok(found);
-                    }
-                    return direct.await.map(|()| None).or_else(|error| found.map(Some).ok_or(error));
+                // The handshakes of a search would further slow down servers that are busy.
+                found = &mut delayed_search, if accepts_connections != Some(true) => {
+                    return if found.is_some() { Ok(found) } else { direct.await.map(|()| None) };
                 }
             }
         };
 
         drop(delayed_search);
-        search.await.map(Some).ok_or(error)
+        let remaining = PROBE_TIMEOUT.saturating_sub(started.elapsed()).max(MIN_SEARCH_TIME);
+        timeout(remaining, search).await.ok().flatten().map(Some).ok_or(error)
     }
 
     /// A master that accepts the connection counts as reachable, however slow it is.
