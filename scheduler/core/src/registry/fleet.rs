@@ -10,13 +10,17 @@ use bytes::Bytes;
 use tepui_proto::drain::{guards_availability, holds_drain};
 use tepui_proto::v1::{self, TaskState};
 
+use super::levels::DURABILITY_LEVEL;
 use super::records::AgentRecord;
 use super::tables::Registry;
 use super::task_row::TaskRow;
-use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
 
 /// Maximum number of machines in a maintenance schedule. `apply` enforces it, so a change needs a feature level.
 pub const MAX_MACHINES: usize = 20_000;
+
+/// How long a drain waits for an absent driver to acknowledge kills. A change needs a feature level.
+const ABSENT_DRIVER_TIMEOUT_MS: u64 = 15_000;
 
 /// The drain state of an agent that is draining or drained.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -94,13 +98,49 @@ impl Registry {
     }
 
     /// Returns whether a drain of the agent might never finish: it waits for a task that holds it, or for that task's
-    /// absent framework to acknowledge its end.
+    /// absent framework or an absent driver to acknowledge an end.
     pub fn is_drain_held(&self, agent: &AgentId) -> bool {
+        if self.has_tasks_of_absent_driver(agent) {
+            return true;
+        }
+
         self.rows_on(agent).filter(|row| self.is_holding_drain(row)).any(|row| {
             let framework = self.frameworks.get(&row.key.framework);
             let is_leaving = row.kill_requested || row.state().is_terminal();
             !is_leaving || framework.is_some_and(|record| !self.is_framework_connected(record))
         })
+    }
+
+    /// Returns whether the agent has tasks of a supervised driver that is not subscribed, and may fit nowhere else.
+    pub fn has_tasks_of_absent_driver(&self, agent: &AgentId) -> bool {
+        self.rows_on(agent).any(|row| self.driver_absence_ms(&row.key.framework).is_some())
+    }
+
+    /// Returns whether the agent has no task left that its drain must wait for.
+    ///
+    /// A driver that fits only on this agent cannot acknowledge kills before the drain ends, so those updates stay
+    /// pending. Any other end is a result that could be lost with the host, and a gone agent resends nothing.
+    pub(crate) fn is_vacated(&self, agent: &AgentId) -> bool {
+        let drain = self.agents.get(agent).and_then(|record| record.drain.as_ref());
+        let can_leave_kills =
+            self.feature_level >= DURABILITY_LEVEL && drain.is_some_and(|drain| !drain.mark_gone);
+
+        self.rows_on(agent).all(|row| {
+            can_leave_kills
+                && row.state() == TaskState::TaskKilled
+                && self.driver_absence_ms(&row.key.framework).is_some_and(|ms| ms >= ABSENT_DRIVER_TIMEOUT_MS)
+        })
+    }
+
+    /// If the framework belongs to a driver and is not subscribed, returns for how long this leader has missed it.
+    fn driver_absence_ms(&self, framework: &FrameworkId) -> Option<u64> {
+        if !framework.as_str().starts_with(DRIVER_FRAMEWORK_PREFIX) {
+            return None;
+        }
+
+        let record = self.frameworks.get(framework).filter(|record| !self.is_framework_connected(record))?;
+        let since_ms = record.disconnected_ms.unwrap_or_default().max(self.lead_since_ms());
+        Some(self.cluster_ms.saturating_sub(since_ms))
     }
 
     /// Returns the schedule entry for this agent's machine. Every field that an entry sets must match. If several
@@ -172,7 +212,7 @@ pub struct DrainAgent {
     pub mark_gone: bool,
 }
 
-/// Marks a draining agent as drained. Rejected if it still has tasks.
+/// Marks a draining agent as drained. Rejected if it still has tasks to wait for.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DrainedAgent {
     #[prost(string, tag = "1")]

@@ -185,6 +185,11 @@ fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
 
     let (why, remedy) = if !registry.is_agent_connected(agent) {
         ("it is not connected, so it cannot stop them", "Start the agent, or restore its link.")
+    } else if live().next().is_none() && registry.has_tasks_of_absent_driver(&id) {
+        (
+            "a driver that is not running has not acknowledged its last updates",
+            "Make room for that driver, or reactivate the agent, which cancels the drain.",
+        )
     } else if live().next().is_none() {
         ("a framework has not acknowledged its last updates", "Start that framework, or tear it down.")
     } else if is_receiver {

@@ -125,7 +125,7 @@ impl Fleet {
         let empty = self.draining.iter().filter(|id| {
             cx.is_registered(id)
                 && !self.completing.contains(*id)
-                && !cx.registry.tasks_by_agent.contains_key(*id)
+                && cx.registry.is_vacated(id)
                 && cx.proposals.launches_on(id).next().is_none()
                 && !is_drain_pending(cx, id)
                 && !cx.registry.is_retirement_held(id)

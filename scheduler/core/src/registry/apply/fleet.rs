@@ -48,7 +48,7 @@ impl ApplyContext<'_> {
         let id = AgentId::from(drained.agent_id.as_str());
         let mut record = AgentRecord::clone(&*self.agent(&id)?);
         let Some(drain) = record.drain.as_mut() else { return Err(RejectReason::NotDraining) };
-        if self.tables.tasks_by_agent.contains_key(&id) {
+        if !self.tables.is_vacated(&id) {
             return Err(RejectReason::NotEmpty);
         }
 

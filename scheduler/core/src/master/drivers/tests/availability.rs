@@ -176,6 +176,42 @@ fn only_a_drain_that_a_task_holds_can_be_canceled() {
 }
 
 #[test]
+fn a_drain_finishes_or_can_be_canceled_if_the_driver_has_no_other_agent() {
+    for (end, mark_gone, finishes) in [
+        (TaskState::TaskKilled, false, true),
+        (TaskState::TaskKilled, true, false),
+        (TaskState::TaskFinished, false, false),
+    ] {
+        let (mut fixture, mut agent, launched) = Fixture::running(spec_with(Policy::Always));
+        let id = Some(v1::FrameworkId { value: Some(launched.framework_id.clone()) });
+        let info = v1::FrameworkInfo { id, ..framework_info("stream") };
+        let peer = fixture.harness.subscribe(info, Some(&launched.token));
+        assert!(fixture.harness.event(&peer).subscribed.is_some());
+        start_instance(&mut fixture.harness, &peer, &mut agent, "t");
+
+        let drain = FleetCall::Drain { agent: agent.id.clone(), max_grace_ms: Some(0), mark_gone };
+        assert!(matches!(fixture.harness.operator(OperatorCall::Fleet(drain), None), Some(Reply::Ok)));
+        fixture.harness.break_stream(peer.connection);
+        fixture.report(&mut agent, &launched, TaskState::TaskKilled);
+        fixture.harness.report(&mut agent, "t", end, uuid(101));
+
+        for (duration_ms, is_drained) in [(5_000, false), (25_000, finishes)] {
+            fixture.advance(&agent, duration_ms);
+            let drain = fixture.harness.registry.agents[&agent.id].drain.as_ref().unwrap();
+            assert_eq!(drain.drained, is_drained, "{end:?}, mark_gone: {mark_gone}");
+        }
+
+        let reactivate = OperatorCall::Fleet(FleetCall::Reactivate(agent.id.clone()));
+        assert!(matches!(fixture.harness.operator(reactivate, None), Some(Reply::Ok)));
+        fixture.advance(&agent, 1_000);
+        assert_eq!(fixture.take_launch(&mut agent).generation, launched.generation + 1);
+
+        let key = TaskKey::new(launched.framework_id.as_str(), "t");
+        assert_eq!(fixture.harness.registry.tasks[&key].state(), end, "the end is kept for the driver");
+    }
+}
+
+#[test]
 fn a_silent_host_is_marked_within_five_seconds_and_cleared_when_it_calls() {
     let mut service = GuardedService::new(vec![guard_label()]);
     service.run([true, true], 10_000);
