@@ -19,7 +19,7 @@ const BACKTRACE_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
     after_help = "Examples:\n  bench failover raft\n  bench all --json\n  bench memory --short\n  bench elections --minutes 10 --profile wan\n  bench trace LOG.swf    (see `bench trace --help`)"
 )]
 struct Arguments {
-    /// Benchmarks to run, by their names or IDs in `docs/benchmarks.md`, or `all`.
+    /// Benchmarks to run, by their names in `docs/benchmarks.md`, or `all`.
     #[arg(required = true)]
     names: Vec<String>,
     /// Do a smoke run with few repetitions.
