@@ -182,8 +182,16 @@ impl Roster {
 
     pub(crate) fn record_absence(&mut self, disk: WalEndpoint, cause: Absence) {
         self.absent.retain(|absent| absent.disk.id != disk.id);
-        self.absent.truncate(MAX_ABSENT_DISKS - 1);
+        if self.absent.len() >= MAX_ABSENT_DISKS {
+            // The number of agents decides whether records may be missing, so one must not push out the others.
+            let repeated = self.absent.iter().rposition(|absent| self.count_absent(&absent.disk.agent) > 1);
+            self.absent.remove(repeated.unwrap_or(MAX_ABSENT_DISKS - 1));
+        }
         self.absent.push(AbsentDisk { disk, cause });
+    }
+
+    fn count_absent(&self, agent: &str) -> usize {
+        self.absent.iter().filter(|absent| absent.disk.agent == agent).count()
     }
 
     /// Returns the absent disks that no operator has given up.
@@ -281,6 +289,18 @@ mod tests {
         assert!((3..MAX_DISKS).all(|host| roster.admit(&disk(host, host))));
         assert!(!roster.admit(&disk(200, 200)));
         assert!(roster.admit(&disk(201, 5)));
+    }
+
+    #[test]
+    fn an_agent_that_loses_many_disks_does_not_hide_the_loss_of_another() {
+        let mut roster = Roster::default();
+        for number in 0..3 * MAX_ABSENT_DISKS {
+            let agent = if number == MAX_ABSENT_DISKS { "once" } else { "often" };
+            roster.record_absence(WalEndpoint { agent: agent.into(), ..disk(number, 0) }, Absence::Missing);
+        }
+
+        assert_eq!(roster.absent.len(), MAX_ABSENT_DISKS);
+        assert!(roster.may_hold_all_copies(roster.missing_disks(), 2));
     }
 
     #[test]
