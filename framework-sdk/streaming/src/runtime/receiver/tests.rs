@@ -44,6 +44,8 @@ use crate::tools::local::{LocalSlots, MemoryRegister, published_files};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const AGENTS: [&str; 3] = ["a1", "a2", "a3"];
+/// Kills slow the senders down, so a slow machine would otherwise get ever more of them.
+const MAX_KILLS: u32 = 30;
 
 /// A job with running receivers, and a driver that the test starts and stops.
 struct Fixture {
@@ -324,6 +326,7 @@ async fn run_sender(
         let body: String =
             (0..count).map(|i| format!("{{\"sender\":\"{name}\",\"n\":{}}}\n", sent + i)).collect();
         let retries = Wait::up_to(TIMEOUT).every(Duration::from_millis(5));
+        let mut max_wait_ms: u64 = 300;
         loop {
             let addresses = listen_addresses(&job);
             if let Some(address) = addresses.get(rng.random_range(0..addresses.len().max(1))) {
@@ -333,11 +336,12 @@ async fn run_sender(
                     .body(body.clone());
                 let request = request.header("tepui-sender", &name).header("tepui-number", number);
                 // A sender that times out does not know whether its request was stored.
-                let wait = Duration::from_millis(rng.random_range(1..300));
-                if let Ok(Ok(response)) = timeout(wait, request.send()).await
-                    && response.status().is_success()
-                {
-                    break;
+                let wait = Duration::from_millis(rng.random_range(1..max_wait_ms));
+                match timeout(wait, request.timeout(TIMEOUT).send()).await {
+                    Ok(Ok(response)) if response.status().is_success() => break,
+                    Ok(_) => {}
+                    // The machine may be too slow for any shorter wait.
+                    Err(_) => max_wait_ms *= 2,
                 }
             }
             retries.retry(|| format!("request {number} of {name} was not acknowledged")).await.unwrap();
@@ -366,7 +370,7 @@ async fn every_record_counts_once_when_agents_die() {
     let mut rng = StdRng::seed_from_u64(7);
     let mut kills = 0;
     let mut sent = 0;
-    while !senders.is_empty() {
+    while !senders.is_empty() && kills < MAX_KILLS {
         while let Some(done) = senders.try_join_next() {
             sent += done.unwrap();
         }
@@ -389,6 +393,10 @@ async fn every_record_counts_once_when_agents_die() {
         }
         fixture.start(agent);
     }
+
+    // Only a driver lets a receiver accept records again that an earlier one has avoided.
+    let remaining = fixture.with_driver(senders.join_all()).await.unwrap();
+    sent += remaining.into_iter().sum::<u64>();
     assert_eq!(fixture.run_driver(sent, TIMEOUT).await, sent, "after {kills} kills");
     let output = fixture.output();
     assert!(output.values().all(|count| *count == 1), "twice: {output:?}");
@@ -418,11 +426,9 @@ async fn records_on_unreachable_agents_do_not_become_late() {
         unreachable.iter().for_each(|agent| fixture.start(agent));
         assert_eq!(fixture.run_driver(2, TIMEOUT).await, 2);
         assert_eq!(fixture.committed().await.totals.dropped_late, 0, "without {unreachable:?}");
-        let wait = Wait::up_to(TIMEOUT);
-        while fixture.output().is_empty() {
-            wait.retry(|| format!("the watermark still waits for {unreachable:?}")).await.unwrap();
-            fixture.run_driver(u64::MAX, Duration::from_millis(500)).await;
-        }
+        let what = format!("a window to close after the return of {unreachable:?}");
+        let has_output = async || !fixture.output().is_empty() && fixture.committed().await.published;
+        fixture.with_driver(wait_until(&what, has_output)).await.unwrap();
         let rows: Vec<String> = fixture.output().into_keys().collect();
         assert!(matches!(&rows[..], [row] if row.ends_with("-a1-1")), "{rows:?}");
     }
@@ -493,25 +499,20 @@ async fn tcp_lines_are_acknowledged_with_a_running_count() {
     }
     assert_eq!(fixture.run_driver(3, TIMEOUT).await, 3);
     assert_eq!(fixture.output().into_keys().collect::<Vec<_>>(), ["x-1", "x-2", "x-3"]);
-    // After its writer has exited, a fully read WAL is deleted when the next records arrive.
+
+    // After its writer has exited, a fully read WAL is deleted.
+    let old_wals = fixture.read_wals("a1");
     fixture.kill("a1");
     fixture.start("a1");
-    let wait = Wait::up_to(TIMEOUT);
-    let mut sent = 3;
-    while std::fs::read_dir(fixture.wal_dir("a1"))
-        .unwrap()
-        .filter_map(Result::ok)
-        .filter(|file| file.path().extension().is_some_and(|e| e == "log"))
-        .count()
-        != 1
-        || sent < 5
-    {
-        wait.retry(|| "the old WAL was not deleted".to_owned()).await.unwrap();
-        if let Ok(mut stream) = TcpStream::connect(wait_for_address(&fixture.job).await).await {
-            sent += 1;
-            stream.write_all(format!("x,{sent}\n").as_bytes()).await.unwrap();
-            let _ = timeout(Duration::from_secs(5), stream.read_u8()).await;
-        }
-        fixture.run_driver(u64::MAX, Duration::from_millis(200)).await;
+    let is_deleted = async || old_wals.keys().all(|name| !fixture.wal_dir("a1").join(name).exists());
+    fixture.with_driver(wait_until("the deletion of the old WAL", is_deleted)).await.unwrap();
+
+    // The new receiver has deleted it, so the listed address is no longer that of the old one.
+    for n in 4..=5 {
+        let mut stream = TcpStream::connect(wait_for_address(&fixture.job).await).await.unwrap();
+        stream.write_all(format!("x,{n}\n").as_bytes()).await.unwrap();
+        assert_eq!(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap(), b'1');
     }
+    assert_eq!(fixture.run_driver(5, TIMEOUT).await, 5);
+    assert_eq!(fixture.read_wals("a1").len(), 1);
 }
