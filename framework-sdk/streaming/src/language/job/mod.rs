@@ -90,7 +90,8 @@ pub(crate) use spec::registry::{
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub(crate) use spec::selection::order::{Order, SortKey};
-pub(crate) use spec::selection::ranking::{MAX_RANKED_ROWS, Ties, TopGroups, TopRecords};
+pub(crate) use spec::selection::ranking::{MAX_RANKED_ROWS, Ties};
+pub use spec::selection::ranking::{TopGroups, TopRecords};
 pub use spec::selection::{Selection, SelectionExpressions, Top};
 pub use spec::sink::*;
 pub use spec::source::*;

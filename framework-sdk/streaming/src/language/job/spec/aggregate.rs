@@ -51,8 +51,8 @@ pub struct Aggregate {
     pub keys: Vec<String>,
     pub values: Vec<AggregateValue>,
     pub selection: Selection,
-    pub(crate) rows: Option<Box<TopRecords>>,
-    pub(crate) rank: Option<Box<TopGroups>>,
+    pub rows: Option<Box<TopRecords>>,
+    pub rank: Option<Box<TopGroups>>,
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -64,7 +64,7 @@ pub struct LookupTable {
     pub path: PathBuf,
     /// The table's key column, or the first of them.
     pub key: String,
-    pub(crate) further_keys: Vec<String>,
+    pub further_keys: Vec<String>,
     /// The columns that a join appends to a stream row.
     pub columns: Vec<Column>,
     /// Field values that are read as null.
@@ -85,11 +85,11 @@ pub struct Join {
     pub on: Column,
     pub missing: Missing,
     /// The stream columns for the table's further keys, or for the first of those.
-    pub(crate) further_on: Vec<Column>,
+    pub further_on: Vec<Column>,
     /// A predicate over the output columns. A row that fails it is no match.
-    pub(crate) condition: Option<Expr>,
+    pub condition: Option<Expr>,
     /// Precedes the name of each appended column.
-    pub(crate) prefix: String,
+    pub prefix: String,
 }
 
 impl LookupTable {

@@ -65,7 +65,7 @@ pub(crate) enum Ties {
 
 /// The key `aggregate.rows`.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct TopRecords {
+pub struct TopRecords {
     pub(crate) ranking: Ranking,
     pub(crate) ties: Ties,
     /// What is kept of a record, besides its keys.
@@ -74,7 +74,7 @@ pub(crate) struct TopRecords {
 
 /// The key `aggregate.rank`. The partition and the columns of the sort keys are expressions over a group.
 #[derive(Clone, Debug)]
-pub(crate) struct TopGroups {
+pub struct TopGroups {
     pub(crate) ranking: Ranking,
     pub(crate) partition: Vec<String>,
 }
