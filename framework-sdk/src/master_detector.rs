@@ -27,6 +27,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const STALE_LEADER_WINDOW: Duration = Duration::from_millis(300);
 /// How long to wait for a successor to a lost leader before the lookup fails and has to be retried.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// Through a tunnel, that wait lasts at least this many times as long as the first report took. A probe of the route
+/// and a stream to the leader follow that report, and each may need a new connection.
+const TUNNEL_WAIT_FACTOR: u32 = 4;
 /// Initial and maximum interval at which another master is asked about the leader while a response is outstanding.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(400);
@@ -130,7 +133,7 @@ impl MasterDetector {
     }
 
     /// Returns the cached leader, or finds it by querying the masters in staggered order. If a leader was lost, waits
-    /// up to two seconds for its successor.
+    /// up to two seconds for its successor, or up to eight through a slow tunnel.
     pub async fn locate(&self, transport: &Transport) -> Result<String, NoLeader> {
         let found = self.look_up(transport).await;
         found.map_err(|(LookupError::Untrusted(error) | LookupError::Transient(error))| error)
@@ -150,7 +153,9 @@ impl MasterDetector {
     /// Waits until a master reports that it is the leader.
     async fn wait_for_leader(&self, transport: &Transport) -> Result<String, LookupError> {
         let mut watcher = LeaderWatcher::new(transport, self.masters());
-        let deadline = Instant::now() + SUCCESSOR_TIMEOUT;
+        let started = Instant::now();
+        let mut deadline = started + SUCCESSOR_TIMEOUT;
+        let mut first_report_delay = None;
         let mut reason = String::from("no master reports being the leader");
         loop {
             let Ok((master, event)) = tokio::time::timeout_at(deadline, watcher.next()).await else {
@@ -167,6 +172,11 @@ impl MasterDetector {
                 }
                 // A standby's report is not authoritative, but the master that it names is worth watching too.
                 WatchEvent::Update(update) => {
+                    let delay: Duration = *first_report_delay.get_or_insert(started.elapsed());
+                    if transport.uses_tunnel() {
+                        deadline = deadline.max(started + delay * TUNNEL_WAIT_FACTOR);
+                    }
+
                     if let Some(leader) = update.leader {
                         watcher.add(leader);
                     }
