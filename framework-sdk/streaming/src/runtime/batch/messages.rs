@@ -27,6 +27,9 @@ pub(crate) enum CheckError {
     BadRecord { index: usize, reason: String },
     #[error("failed to check the records: {0}")]
     Unavailable(String),
+    /// The Python process has crashed or timed out.
+    #[error("failed to check the records: {0}")]
+    PythonFailed(String),
 }
 
 impl SlotRunner {
@@ -324,7 +327,7 @@ impl SlotRunner {
         pushed.and_then(|()| pending.flush(progress)).map_err(|failure| match bad_index.get() {
             // A sender gets the exception, but not the code in its traceback.
             Some(index) => CheckError::BadRecord { index, reason: failure.message.lines().take(1).collect() },
-            None => CheckError::Unavailable(failure.message),
+            None => CheckError::PythonFailed(failure.message),
         })
     }
 

@@ -259,7 +259,7 @@ pub(super) async fn run(
     let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
 
     let roster_store = store()?;
-    let registrar = Box::pin(run_registrar(job, &roster_store, own_ip));
+    let registrar = Box::pin(run_registrar(job, &roster_store, own_ip, stalls.problems().clone()));
     tokio::select! {
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),

@@ -22,6 +22,7 @@ pub(super) struct Assessment {
     pub(super) live: BTreeSet<String>,
     pub(super) avoided: BTreeSet<String>,
     pub(super) faults: Vec<(WalEndpoint, ReceiverFault)>,
+    pub(super) has_python_failed: bool,
 }
 
 /// Assesses the receivers of one job, round by round.
@@ -52,6 +53,8 @@ impl ReceiverAssessor {
         let mut working = 0;
         for &(disk, health) in &listed {
             assessment.live.insert(disk.address.clone());
+            assessment.has_python_failed |= health.has_python_failed;
+
             let is_isolated = copies > 1 && reaches_no_replica(disk, health, &listed);
             let fault = match health.disk {
                 DiskState::Slow | DiskState::Stalled => ReceiverFault::SlowDisk,
@@ -127,6 +130,13 @@ mod tests {
         assert!(assess([Silent, waiting_for(&[]), waiting_for(&[])], 2).avoided.is_empty());
         assert_eq!(Vec::from_iter(assess([Silent, waiting_for(&[]), waiting_for(&[])], 3).avoided), ["a"]);
         assert!(assess([Silent, Silent, waiting_for(&[])], 9).avoided.is_empty(), "the driver is cut off");
+    }
+
+    #[test]
+    fn a_failure_of_python_is_no_fault_of_its_receiver() {
+        let failed = Listed(ServerHealth { has_python_failed: true, ..ServerHealth::default() });
+        let assessment = assess([failed, waiting_for(&[]), waiting_for(&[])], 1);
+        assert!(assessment.has_python_failed && assessment.avoided.is_empty());
     }
 
     #[test]

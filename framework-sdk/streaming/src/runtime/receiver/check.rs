@@ -2,10 +2,14 @@
 //! bad record would stop the job for all senders. The check is a dry run of the slots' own code.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_std_ext::clock::unix_time_ms;
+use tepui_std_ext::sync::lock;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tracing::warn;
 
 use crate::language::job::{Job, OnBadRecord};
 use crate::runtime::batch::messages::CheckError;
@@ -14,12 +18,16 @@ use crate::runtime::clock::SteadyClock;
 use crate::storage::Disk;
 use crate::storage::wal::block::split_records;
 
+/// How long a failure of Python is reported. A success does not end that, because it may be another sender's.
+const FAILURE_LIFETIME: Duration = Duration::from_mins(2);
+
 /// Checks one request at a time, which bounds the memory for its results.
 #[derive(Clone)]
 pub(super) struct RecordChecker {
     /// `None` if the job tolerates bad records.
     runner: Option<Arc<Mutex<SlotRunner>>>,
     clock: SteadyClock,
+    python_failed_at: Arc<std::sync::Mutex<Option<Instant>>>,
 }
 
 impl RecordChecker {
@@ -28,7 +36,12 @@ impl RecordChecker {
         Self {
             runner: is_strict.then(|| Arc::new(Mutex::new(SlotRunner::new(job, disk)))),
             clock: SteadyClock::start(None),
+            python_failed_at: Arc::default(),
         }
+    }
+
+    pub(super) fn has_python_failed(&self) -> bool {
+        lock(&self.python_failed_at).is_some_and(|at| at.elapsed() < FAILURE_LIFETIME)
     }
 
     /// Checks that no record in `lines` would stop the job.
@@ -37,9 +50,18 @@ impl RecordChecker {
         let mut runner = Arc::clone(runner).lock_owned().await;
         let lines = lines.clone();
         let now_ms = unix_time_ms().cast_signed().max(self.clock.now_ms());
+        let failed_at = Arc::clone(&self.python_failed_at);
 
         let checked = tokio::task::spawn_blocking(move || {
-            runner.check_records(split_records(&lines).map(|record| lines.slice_ref(record)), now_ms)
+            let records = split_records(&lines).map(|record| lines.slice_ref(record));
+            let result = runner.check_records(records, now_ms);
+
+            // Noted on this thread, because the sender may give up before a call times out.
+            if let Err(CheckError::PythonFailed(reason)) = &result {
+                warn!(%reason, "Python failed in the check of a request");
+                *lock(&failed_at) = Some(Instant::now());
+            }
+            result
         });
         checked.await.map_err(|error| CheckError::Unavailable(error.to_string()))?
     }

@@ -163,7 +163,9 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
                 if sender.is_some() { ", so the next request must have the same `Tepui-Number`" } else { "" };
             return reject(&format!("{error}; nothing was stored{hint}"));
         }
-        Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
+        Err(error @ (CheckError::Unavailable(_) | CheckError::PythonFailed(_))) => {
+            return unavailable(&error.to_string());
+        }
     }
 
     let (block, count) = match block::encode(sender.clone(), &body) {

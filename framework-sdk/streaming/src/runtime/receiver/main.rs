@@ -219,8 +219,9 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
     };
     context.endpoint.send_modify(|endpoint| endpoint.address.clone_from(&address));
 
-    let ReceiverContext { disk, client, current, receiver, .. } = &context;
-    let router = wal_server::router(disk, client, current, address, receiver.max_backlog, context.uses_tls);
+    let ReceiverContext { disk, client, current, checker, receiver, .. } = &context;
+    let router =
+        wal_server::router(disk, client, current, checker, address, receiver.max_backlog, context.uses_tls);
     match server::serve(listener, router, tls, wal_server::LIMITS).await {}
 }
 

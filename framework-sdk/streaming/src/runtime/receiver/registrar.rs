@@ -25,6 +25,7 @@ use super::wal_server;
 use crate::connectors::source::received::ReplicaKeeper;
 use crate::language::job::Job;
 use crate::runtime::environment::listen_for_peers;
+use crate::storage::problems::{ProblemKind, ProblemTracker};
 use crate::storage::register::RegisterStore;
 use crate::storage::wal::client::{ANNOUNCE_PATH, Announcement, WalClient};
 use crate::storage::wal::custody::VacateReason;
@@ -37,18 +38,21 @@ const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_ANNOUNCEMENT_BYTES: usize = 8 << 10;
 
+const PYTHON_CHECK_FAILED: ProblemKind = ProblemKind("python_check_failed");
+
 /// Runs the registrar and the replica keeper of a claimed job while polled. Does nothing for a job without receivers.
 pub(crate) async fn run_registrar(
     job: &Job,
     store: &impl RegisterStore,
     own_ip: IpAddr,
+    problems: ProblemTracker,
 ) -> anyhow::Result<Infallible> {
     let Some(receiver) = job.source.receiver() else { return std::future::pending().await };
     let client = WalClient::of(job);
 
     tokio::select! {
         result = serve_announcements(job, &client, own_ip), if client.files().is_none() => result,
-        never = probe_disks(&client, receiver.copies) => Ok(never),
+        never = probe_disks(&client, receiver.copies, &problems) => Ok(never),
         never = ReplicaKeeper::new(&client, receiver.copies).run() => Ok(never),
         never = publish(&job.name, &client, store) => Ok(never),
     }
@@ -124,7 +128,7 @@ async fn on_announcement(
     Ok(())
 }
 
-async fn probe_disks(client: &WalClient, copies: u64) -> Infallible {
+async fn probe_disks(client: &WalClient, copies: u64, problems: &ProblemTracker) -> Infallible {
     let mut assessor = ReceiverAssessor::default();
     loop {
         // The engine's scan reports unreadable endpoint files.
@@ -133,6 +137,7 @@ async fn probe_disks(client: &WalClient, copies: u64) -> Infallible {
             let responses = join_all(disks.iter().map(|disk| probe_receiver(client, disk))).await;
             let assessment = assessor.assess(&Vec::from_iter(disks.iter().zip(responses)), copies);
 
+            report_python(problems, assessment.has_python_failed);
             client.custody().faults.send_replace(assessment.faults);
             client.roster().send_modify(|roster| {
                 roster.live = assessment.live;
@@ -150,6 +155,12 @@ async fn probe_disks(client: &WalClient, copies: u64) -> Infallible {
         let interval = if is_steady { STEADY_PROBE_INTERVAL } else { PROBE_INTERVAL };
         let _ = timeout(interval, client.wait_for_health_change()).await;
     }
+}
+
+fn report_python(problems: &ProblemTracker, has_failed: bool) {
+    let message = "a receiver refuses requests, because Python crashes or times out while it checks them";
+    let remedy = "find the cause in the executors' logs, and fix the function or raise `python.timeout`";
+    problems.set(PYTHON_CHECK_FAILED, has_failed.then_some(message), remedy);
 }
 
 async fn probe_receiver(client: &WalClient, disk: &WalEndpoint) -> ReceiverResponse {

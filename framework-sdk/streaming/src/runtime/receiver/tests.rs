@@ -14,6 +14,7 @@ mod tls;
 mod waiting;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,6 +37,7 @@ use crate::runtime::environment::DriverOptions;
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
 use crate::storage::probe::{Probe, ProbeRef};
+use crate::storage::problems::ProblemTracker;
 use crate::storage::register::{Register, RegisterStore};
 use crate::storage::wal::MAX_REQUEST_BYTES;
 use crate::storage::wal::client::WalClient;
@@ -46,6 +48,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const AGENTS: [&str; 3] = ["a1", "a2", "a3"];
 /// Kills slow the senders down, so a slow machine would otherwise get ever more of them.
 const MAX_KILLS: u32 = 30;
+
+async fn run_local_registrar(job: &Job, store: &impl RegisterStore) -> anyhow::Result<Infallible> {
+    Box::pin(run_registrar(job, store, Ipv4Addr::LOCALHOST.into(), ProblemTracker::default())).await
+}
 
 /// A job with running receivers, and a driver that the test starts and stops.
 struct Fixture {
@@ -175,7 +181,7 @@ impl Fixture {
         let store = self.register.writer(generation);
         tokio::select! {
             result = Box::pin(engine.run()) => Err(result.unwrap_err()),
-            result = Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())) => panic!("{result:?}"),
+            result = run_local_registrar(&job, &store) => panic!("{result:?}"),
             output = Box::pin(work) => Ok(output),
         }
     }
@@ -189,7 +195,7 @@ impl Fixture {
 
         let client = WalClient::of(&job);
         let registrar = async move {
-            panic!("{:?}", Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())).await);
+            panic!("{:?}", run_local_registrar(&job, &store).await);
         };
         (client, JoinSet::from_iter([registrar]))
     }

@@ -19,6 +19,7 @@ use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::check::RecordChecker;
 use super::disk_monitor::DiskMonitor;
 use crate::language::digest::hex_sha256;
 use crate::storage::wal::client::{PADDING_HEADER, ServerReport, WalClient, WalProgress};
@@ -60,6 +61,7 @@ struct WalServer {
     disk: Arc<DiskMonitor>,
     client: WalClient,
     current: CurrentWal,
+    checker: RecordChecker,
     address: String,
     /// Replica appends are rejected once the disk holds this many bytes.
     max_backlog: u64,
@@ -89,6 +91,7 @@ pub(super) fn router(
     disk: &Arc<DiskMonitor>,
     client: &WalClient,
     current: &CurrentWal,
+    checker: &RecordChecker,
     address: String,
     max_backlog: u64,
     requires_tls: bool,
@@ -100,6 +103,7 @@ pub(super) fn router(
         disk,
         client,
         current,
+        checker: checker.clone(),
         address,
         max_backlog,
         requires_tls,
@@ -183,6 +187,7 @@ async fn list(State(server): State<WalServer>, Query(query): Query<ListQuery>) -
         disk: server.disk.state(),
         is_adding_wal: server.disk.is_adding_wal(),
         waits_for: server.client.list_suspects(),
+        has_python_failed: server.checker.has_python_failed(),
     };
     let mut logs = server.disk.store.list();
 

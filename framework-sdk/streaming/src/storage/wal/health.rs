@@ -44,6 +44,9 @@ pub(crate) struct ServerHealth {
     pub(crate) is_adding_wal: bool,
     /// IDs of the disks that do not respond to it.
     pub(crate) waits_for: BTreeSet<String>,
+    /// Its receiver has recently refused a request because Python crashed or timed out.
+    #[serde(default)]
+    pub(crate) has_python_failed: bool,
 }
 
 /// Why a receiver that responds to the driver cannot do its work.

@@ -30,7 +30,7 @@ async fn only_the_current_driver_admits_and_admission_outlives_it() {
         fixture.http.post(format!("http://{address}/records")).body("{}").send().await.unwrap()
     };
     let response = tokio::select! {
-        result = run_registrar(&job, &stale, Ipv4Addr::LOCALHOST.into()) => panic!("{result:?}"),
+        result = run_local_registrar(&job, &stale) => panic!("{result:?}"),
         response = rejected => response,
     };
     assert_eq!(response.status(), 503);

@@ -45,7 +45,7 @@ async fn only_an_agent_marked_gone_is_retired_and_the_note_outlives_the_driver()
             wait_until("its retirement", async || fixture.endpoints().await.is_empty()).await;
         };
         tokio::select! {
-            result = Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())) => panic!("{result:?}"),
+            result = run_local_registrar(&job, &store) => panic!("{result:?}"),
             () = retire => {}
         }
 
