@@ -54,6 +54,7 @@ async fn a_directory_is_checked_whole_and_only_its_changes_run() -> Result<()> {
     cluster.write("app/seed.toml", SEED)?;
     cluster.expect_failure("run app --wait", "app/copy.toml was not applied").await?;
     cluster.wait_for_output("status seed", "FAILED").await?;
+    cluster.expect_failure("run app --wait", "job migrate: 0/1 succeeded").await?;
 
     cluster.write("app/sql/up", "echo migrated")?;
     let actions = list_actions(&cluster, "run app --wait").await?;
@@ -87,4 +88,17 @@ async fn an_uploaded_table_follows_its_content_and_not_its_checkout() -> Result<
     assert_eq!(list_actions(&cluster, "run edited").await?, "update join");
     assert_eq!(list_actions(&cluster, "run edited").await?, "unchanged join");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_fails_again_for_an_unchanged_stream_that_has_failed() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    let strict = STREAM.replace("'n' }]", "'n', type = 'int' }], on_bad_record = 'fail'");
+    fs::create_dir_all(cluster.path("app/in"))?;
+    cluster.write("app/in/a.csv", "n\nthree\n")?;
+    cluster.write("app/copy.toml", &strict)?;
+
+    cluster.expect_failure("run app --wait", "its driver is FAILED").await?;
+    assert_eq!(list_actions(&cluster, "run app").await?, "unchanged copy");
+    cluster.expect_failure("run app --wait", "its driver is FAILED").await
 }

@@ -6,8 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use serde::Serialize;
 use serde_json::json;
+use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_streaming::Job;
+use tepui_streaming::submit::is_publish_only;
 use tepui_workloads::jobs::{JobHandle, WaitGoal};
 use tepui_workloads::sets::{self, SetAction, SetPlan, StepReport, Workload, WorkloadSet};
+use tepui_workloads::streams::find_driver;
 
 use super::change::ChangeArgs;
 use super::flags::{DriverArgs, UploadFlags};
@@ -117,15 +121,30 @@ async fn wait_for_job(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<()> {
 
 async fn wait_for_streams(plan: &SetPlan, args: &DriverArgs) -> anyhow::Result<()> {
     let client = args.client.client()?;
-    for step in plan.steps.iter().filter(|step| step.report.submitted) {
+    for step in &plan.steps {
         let Workload::Stream(job, _) = &step.member.workload else { continue };
-        let generation = step.report.generation.unwrap_or(1);
+        if !step.report.submitted {
+            let driver = Box::pin(find_driver(&client, &job.name)).await?;
+            if !has_result_to_report(job, &driver) {
+                continue;
+            }
+        }
 
+        let generation = step.report.generation.unwrap_or(1);
         let result = Box::pin(stream::change::wait_for_result(&client, job, generation)).await;
         let message = result.with_context(|| format!("stream {}", job.name))?;
         print_status(&format!("stream {}: {message}", job.name));
     }
     Ok(())
+}
+
+/// Returns whether an unchanged stream has failed, or has yet to finish. An idle stream would never commit.
+fn has_result_to_report(job: &Job, driver: &Driver) -> bool {
+    match driver.state() {
+        DriverState::DriverFailed => true,
+        DriverState::DriverFinished | DriverState::DriverKilled => false,
+        _ => job.source.finite && !driver.spec.as_ref().is_some_and(is_publish_only),
+    }
 }
 
 fn to_report(plan: &SetPlan) -> DirectoryReport<'_> {
