@@ -66,11 +66,16 @@ fn to_slack_text(notice: &Notice) -> String {
     if is_firing {
         lines.extend([&notice.why, &notice.remedy, &notice.command]);
     }
-    let text = Vec::from_iter(lines.into_iter().map(|line| escape_control(line))).join("\n");
+    let text = Vec::from_iter(lines.into_iter().map(String::as_str).map(indent_later_lines)).join("\n");
 
     // Angle brackets would let a task's message mention a channel or disguise a link.
     let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     truncate(&escaped, MAX_SLACK_NOTICE_BYTES).into_owned()
+}
+
+/// Keeps the lines of a traceback. They are marked, so that none can pass for another notice.
+fn indent_later_lines(text: &str) -> String {
+    Vec::from_iter(text.lines().map(escape_control)).join("\n  | ")
 }
 
 fn to_alert(notice: &Notice, expires_ms: u64) -> Value {

@@ -291,6 +291,6 @@ fn a_users_text_stays_text_in_slack() {
         render(&WebhookRecord { format: WebhookFormat::Slack.into(), ..Default::default() }, &notices, 0);
 
     let expected =
-        "[CRITICAL] Master 1 is broken (cluster )\n&lt;!channel&gt; a &amp; b\\nc.\nFix it.\ntepui status";
+        "[CRITICAL] Master 1 is broken (cluster )\n&lt;!channel&gt; a &amp; b\n  | c.\nFix it.\ntepui status";
     assert_eq!(body["text"], expected);
 }

@@ -166,7 +166,7 @@ fn render_overview(streams: &[StreamReport]) -> String {
             text.push_str(&format!("\n{} receives at {}\n", stream.name, escape_controls(&urls.join(", "))));
         }
         if let Some(error) = &stream.summary.last_error {
-            text.push_str(&format!("\n{} stopped: {}\n", stream.name, escape_controls(error)));
+            text.push_str(&format!("\n{} stopped: {}\n", stream.name, format_last_error(error)));
         }
         if let Some(reason) = &stream.waits_for {
             text.push_str(&format!("\n{} is waiting for {}\n", stream.name, escape_controls(reason)));
@@ -182,6 +182,11 @@ fn render_overview(streams: &[StreamReport]) -> String {
         }
     }
     text
+}
+
+/// Keeps the lines of a traceback. They are indented, so that none can pass for a line of the status.
+fn format_last_error(error: &str) -> String {
+    Vec::from_iter(error.lines().map(escape_controls)).join("\n  ")
 }
 
 fn format_backlog(backlog: Backlog) -> String {
@@ -245,6 +250,11 @@ mod tests {
     use tepui_sdk::tepui::operator::DriverState;
 
     use super::*;
+
+    #[test]
+    fn an_error_keeps_its_lines_but_no_other_control_characters() {
+        assert_eq!(format_last_error("KeyError\nTraceback\ra\n"), "KeyError\n  Traceback\\ra");
+    }
 
     #[test]
     fn the_watermark_of_old_input_is_shown_as_a_time() {
