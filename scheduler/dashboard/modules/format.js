@@ -66,6 +66,15 @@ export const clock = (ms) => (Math.abs(ms) <= MAX_DATE_MS ? CLOCK.format(ms) : U
 /** @param {Value} ms */
 export const date = (ms) => (ms != null && Math.abs(ms) <= MAX_DATE_MS ? DATE.format(ms) : UNKNOWN);
 
+/** Adds the browser's offset, so that `job trigger --at` reads the same instant. @param {Value} ms */
+export function scheduledTime(ms) {
+  if (ms == null || Math.abs(ms) > MAX_DATE_MS) return UNKNOWN;
+
+  const minutes = -new Date(ms).getTimezoneOffset();
+  const offset = new Date(Math.abs(minutes) * 60_000).toISOString().slice(11, 16);
+  return `${date(ms)}${minutes < 0 ? "-" : "+"}${offset}`;
+}
+
 /** Formats a watermark, which is the largest integer once the input has ended. @param {Value} ms */
 export function eventTime(ms) {
   if (ms == null || ms < -MAX_DATE_MS) return UNKNOWN;

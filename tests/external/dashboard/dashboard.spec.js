@@ -120,6 +120,7 @@ test("the runs of a pipeline form a grid of jobs and times", async ({ page, clus
   await link(page, "Runs").click();
   const grid = page.getByRole("region", { name: "Runs of read" });
   await expect(grid.getByRole("rowheader")).toHaveText(["read", "load"]);
+  await expect(grid.getByRole("columnheader").last()).toHaveText(/:00[+-]\d\d:\d\d$/);
   await expect(grid.getByRole("cell")).toHaveText(["failed", "succeeded", "failed", "succeeded"]);
   await expectAccessible(page);
   expect(await overflow(page)).toBe(0);

@@ -82,7 +82,7 @@ pub(super) struct JobSummary {
     signal: Option<u32>,
     /// When a job with `expire_after` that has ended is deleted.
     expires_at_ms: Option<u64>,
-    /// The last run that failed, unless a later one has succeeded or the job is stopped.
+    /// The last run that failed, unless a success has made up for it or the job is stopped.
     failed_run: Option<u64>,
 }
 

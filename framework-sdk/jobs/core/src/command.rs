@@ -116,6 +116,8 @@ pub struct TriggeredTime {
     pub at_ms: u64,
     /// As in `TEPUI_SCHEDULED_TIME`.
     pub time: String,
+    /// The job's last scheduled time before this one, if this is its only one and is off its schedule.
+    pub previous_due_time: Option<String>,
 }
 
 impl TriggeredJob {

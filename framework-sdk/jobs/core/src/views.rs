@@ -72,7 +72,7 @@ impl Job {
             signal: exit.signal,
             expire_after_ms: job.spec().expire_after_ms,
             expires_at_ms: self.expiry.due_at_ms,
-            results: summarize_results(job, context.now_ms),
+            results: summarize_results(job, &self.exits, context.now_ms),
         }
     }
 

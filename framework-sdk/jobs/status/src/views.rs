@@ -90,7 +90,7 @@ pub struct JobSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunResults {
-    /// The last run that failed, unless a later one has succeeded.
+    /// The last run that failed, of those that no success has made up for.
     pub failed: Option<FailedRun>,
     /// When the last successful run ended.
     pub succeeded_at_ms: Option<u64>,
@@ -105,6 +105,10 @@ pub struct RunResults {
     /// The first jobs in `after`, and the latest times, oldest first. Only a job with a `schedule` has them.
     pub after: Vec<String>,
     pub recent: Vec<RunTime>,
+    /// The zone of the job's scheduled times, unless it is UTC.
+    pub time_zone: Option<String>,
+    /// Whether the next run is due, and waits for an earlier one.
+    pub is_next_run_waiting: bool,
 }
 
 /// A run that was due, and did not start or was replaced.
@@ -159,6 +163,16 @@ pub struct FailedRun {
     pub is_due_to_dependency: bool,
     /// As in `TEPUI_SCHEDULED_TIME`.
     pub scheduled_time: Option<String>,
+    /// A clause that names the job in `after` and what it lacked.
+    pub unmet_dependency: Option<String>,
+    /// As in [`RunStatus`], while the history has the run.
+    pub exit_code: Option<u32>,
+    pub signal: Option<u32>,
+    /// The first other times whose failures are open, and the number of the rest.
+    #[serde(default)]
+    pub other_times: Vec<String>,
+    #[serde(default)]
+    pub omitted_times: usize,
 }
 
 impl JobSummary {

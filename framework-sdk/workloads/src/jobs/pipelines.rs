@@ -22,14 +22,29 @@ pub async fn trigger(
     request: TriggerRequest,
     key: &str,
 ) -> Result<Vec<TriggeredJob>> {
+    let has_time = request.at.is_some();
     let command = Command::Trigger { name: job.name.clone(), request };
     Box::pin(secrets::check_stored(requester, job, &command)).await?;
 
     match Box::pin(job.driver.send_once(key, &command)).await? {
-        Some(Response::Triggered(jobs)) => Ok(jobs),
+        Some(Response::Triggered(jobs)) => {
+            if has_time && let Some(warning) = jobs.first().and_then(describe_off_schedule) {
+                requester.notices.warn(&warning);
+            }
+            Ok(jobs)
+        }
         Some(_) => Err(WorkloadError::new(ErrorKind::Other, UNEXPECTED_RESPONSE)),
         None => Err(describe_missing(&job.name)),
     }
+}
+
+fn describe_off_schedule(job: &TriggeredJob) -> Option<String> {
+    let first = job.times.first()?;
+    let due = first.previous_due_time.as_ref()?;
+    Some(format!(
+        "job {} was not due at {}, so this is an extra run; to repeat the scheduled run before it, give {due}",
+        job.name, first.time
+    ))
 }
 
 /// Warns of a batch job without a schedule whose dependency runs again and again.

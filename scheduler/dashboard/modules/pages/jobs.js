@@ -44,7 +44,7 @@ function jobTabs(job) {
   const runs = () => h("div.card", {}, table("runs", job.runs?.toReversed() ?? [], (run) => run.run, [
     ["Run", (run) => run.run],
     ["State", (run) => badge(run.state)],
-    ["Scheduled for", (run) => format.date(run.scheduled_at_ms)],
+    ["Scheduled for", (run) => format.scheduledTime(run.scheduled_at_ms)],
     ["Version", (run) => run.version, { kind: "number" }],
     ["Succeeded", (run) => meter("", run.counts.succeeded, run.counts.desired)],
     ["Failed indexes", (run) => run.failed_indexes, { kind: "text" }],
@@ -77,7 +77,7 @@ function jobDetail(job) {
       Tasks: `${job.counts.active} active, ${job.counts.waiting} waiting, ${job.counts.failed} failed`,
       Kind: job.kind,
       Version: [job.version, job.failed_version != null && ` (version ${job.failed_version} failed)`],
-      "Next run": format.date(job.next_run_at_ms),
+      "Next run": format.scheduledTime(job.next_run_at_ms),
       Role: link(job.role, "roles", job.role),
       Owner: job.owner,
       Driver: link(job.driver, "drivers", job.driver),
@@ -101,7 +101,7 @@ function jobList() {
     ["Healthy or done", progress],
     ["Role", (job) => [link(job.role, "roles", job.role), h("small", {}, job.owner)], { sort: "role" }],
     ["Status", (job) => findCause({ kind: "job", id: job.name, parent: job.driver }) ?? job.waiting_reason
-      ?? (job.next_run_at_ms && `Next run at ${format.date(job.next_run_at_ms)}`), { kind: "text" }],
+      ?? (job.next_run_at_ms && `Next run at ${format.scheduledTime(job.next_run_at_ms)}`), { kind: "text" }],
     ["Version", (job) => job.version, { kind: "number" }],
   ]);
 }

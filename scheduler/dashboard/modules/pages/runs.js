@@ -50,7 +50,7 @@ function grid(jobs) {
   const all = new Set(jobs.flatMap((job) => job.recent_runs ?? []).map((run) => run.at_ms));
   const times = [...all].sort((left, right) => right - left).slice(0, MAX_COLUMNS);
   const header = (/** @type {number} */ time) =>
-    h("th", { key: time, scope: "col" }, format.date(time).split(" ").map((part) => h("div", {}, part)));
+    h("th", { key: time, scope: "col" }, format.scheduledTime(time).split(" ").map((part) => h("div", {}, part)));
 
   const [{ name, driver, role }] = jobs;
   return card(name, h("div.scroll", { role: "region", "aria-label": `Runs of ${name} in ${driver}`, tabindex: 0 },

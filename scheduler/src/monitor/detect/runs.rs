@@ -76,9 +76,28 @@ fn advise(driver: &DriverRecord, name: &str, scheduled_time: Option<&str>) -> St
 }
 
 fn explain(failed: &FailedRun) -> String {
-    let FailedRun { run, counts, .. } = failed;
-    if failed.is_due_to_dependency {
-        return format!("run {run} did not start, because a job in its `after` did not succeed");
+    let cause = explain_run(failed);
+    let times = failed.other_times.join(", ");
+    match failed.omitted_times {
+        _ if times.is_empty() => cause,
+        0 => format!("{cause}. It also failed for {times}"),
+        omitted => format!("{cause}. It also failed for {times} and {omitted} more"),
     }
-    format!("in run {run}, {} of {} succeeded", counts.succeeded, format_count(counts.desired, "task"))
+}
+
+fn explain_run(failed: &FailedRun) -> String {
+    let FailedRun { run, counts, .. } = failed;
+    let time = failed.scheduled_time.as_ref().map(|time| format!(" for {time}")).unwrap_or_default();
+    if failed.is_due_to_dependency {
+        let why = failed.unmet_dependency.as_deref().unwrap_or("a job in its `after` did not succeed");
+        return format!("run {run}{time} did not start, because {why}");
+    }
+
+    let exit = match (failed.signal, failed.exit_code) {
+        (Some(signal), _) => format!(" (signal {signal})"),
+        (None, Some(code)) => format!(" (exit code {code})"),
+        (None, None) => String::new(),
+    };
+    let tasks = format_count(counts.desired, "task");
+    format!("in run {run}{time}, {} of {tasks} succeeded{exit}", counts.succeeded)
 }

@@ -14,7 +14,11 @@ async fn a_failure_and_its_dismissal_outlast_the_leader() -> Result<()> {
     site.write("load.toml", "name = 'load'\nkind = 'batch'\ncommand = 'false'\nretries = 0")?;
     site.run("job run load.toml").await?;
     site.run("submit --name once --max-restarts 0 --resources cpus:0.1;mem:32 -- false").await?;
-    site.wait_for_problem("job_failed", "Job load has failed. In run 1, 0 of 1 task succeeded.").await?;
+    site.wait_for_problem(
+        "job_failed",
+        "Job load has failed. In run 1, 0 of 1 task succeeded (exit code 1).",
+    )
+    .await?;
     site.wait_for_problem("driver_failed", "Driver once has failed").await?;
 
     let reader = site.create_user("reader", "--preset reader").await?;

@@ -24,6 +24,9 @@ async fn a_skipped_run_is_a_problem_until_its_remedy_succeeds() -> Result<()> {
     let remedy = skipped["remedy"].as_str().and_then(|text| text.split('`').nth(1)?.strip_prefix("tepui "));
     let trigger = remedy.context("a command in the remedy")?.replace('\'', "");
     site.run(&format!("{trigger} --wait")).await?;
+    while let Some(time) = find_failed_time(&site, "head").await? {
+        site.run(&format!("job trigger head --at {time} --wait")).await?;
+    }
     site.wait_until_healthy().await?;
     wait_for_skip_gauge(&site, "head", 0).await?;
 
@@ -38,6 +41,11 @@ async fn a_skipped_run_is_a_problem_until_its_remedy_succeeds() -> Result<()> {
 async fn submit(site: &MonitoredCluster, name: &str, keys: &str) -> Result<()> {
     site.write("step.toml", &format!("name = '{name}'\nkind = 'batch'\nretries = 0\n{keys}"))?;
     site.run("job run step.toml").await.map(drop)
+}
+
+async fn find_failed_time(site: &MonitoredCluster, name: &str) -> Result<Option<String>> {
+    let status: Value = site.run(&format!("job status {name} --output json")).await?.parse()?;
+    Ok(status["summary"]["results"]["failed"]["scheduled_time"].as_str().map(str::to_owned))
 }
 
 async fn wait_for_skip_gauge(site: &MonitoredCluster, job: &str, value: u8) -> Result<()> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::json;
-use tepui_jobs_core::schedule::format_utc;
+use tepui_jobs_core::schedule::{Schedule, format_utc};
 use tepui_jobs_core::{JobState, JobStatus, JobSummary, TimeState};
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_std_ext::text::format_count;
@@ -17,6 +17,8 @@ use crate::commands::inspect::status::describe_problems;
 use crate::commands::work::stream::status as stream_status;
 use crate::output::{self, Format, Table};
 use crate::watch::WatchFlag;
+
+const MAX_FAILED_TIMES: usize = 10;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct JobStatusArgs {
@@ -176,9 +178,36 @@ pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &Driver
     })
 }
 
+/// Uses the job's time zone, so that the date is the one that `job trigger --at` takes.
+fn format_scheduled(job: &JobSummary, time_ms: u64) -> String {
+    let zone = job.results.as_ref().and_then(|results| results.time_zone.clone());
+    let local = zone.map(|time_zone| Schedule { time_zone, ..Schedule::new("@daily") }.format_time(time_ms));
+    local.filter(|text| !text.is_empty()).unwrap_or_else(|| format_utc(time_ms))
+}
+
 fn describe_next_run(job: &JobSummary) -> Option<String> {
-    let followed = job.results.as_ref().and_then(|results| results.follows.as_ref());
-    job.next_run_at_ms.map(format_utc).or(followed.map(|name| format!("after {name}")))
+    let results = job.results.as_ref();
+    let Some(next_ms) = job.next_run_at_ms else {
+        return results?.follows.as_ref().map(|name| format!("after {name}"));
+    };
+
+    let is_waiting = results.is_some_and(|results| results.is_next_run_waiting);
+    let note = if is_waiting { " (waits for an earlier run)" } else { "" };
+    Some(format_scheduled(job, next_ms) + note)
+}
+
+/// Lists the latest times whose last run failed, including those that have left the table of runs.
+fn describe_failed_times(status: &JobStatus) -> Option<String> {
+    let failed: Vec<_> = status.times.iter().filter(|time| time.state == TimeState::Failed).collect();
+    if failed.is_empty() || status.runs.iter().all(|run| run.scheduled_at_ms.is_none()) {
+        return None;
+    }
+
+    let omitted = failed.len().saturating_sub(MAX_FAILED_TIMES);
+    let times: Vec<_> =
+        failed[omitted..].iter().map(|time| format_scheduled(&status.summary, time.at_ms)).collect();
+    let rest = if omitted > 0 { format!(" and {omitted} earlier") } else { String::new() };
+    Some(format!("for {}{rest}", times.join(", ")))
 }
 
 /// The state of a scheduled job does not show a failure, so its details do.
@@ -230,6 +259,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
         ("waiting", job.waiting_reason.clone()),
         ("blocked", blocked.map(|blocked| blocked.reason.clone())),
         ("failed", status.failed_version.map(|version| format!("version {version}"))),
+        ("failed", describe_failed_times(status)),
         ("uploads", jobs::format_uploads(status.uploads.iter())),
         ("next run", describe_next_run(job)),
         ("queued", (queued > 0).then(|| format_count(queued, "run"))),
@@ -251,7 +281,7 @@ fn format_status(status: &JobStatus, role: &str) -> String {
             succeeded,
             run.failed_indexes.clone(),
             run.version.map(|version| version.to_string()).unwrap_or_default(),
-            run.scheduled_at_ms.map(format_utc).unwrap_or_default(),
+            run.scheduled_at_ms.map(|at_ms| format_scheduled(job, at_ms)).unwrap_or_default(),
         ]);
     }
 

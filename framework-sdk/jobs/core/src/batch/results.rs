@@ -2,6 +2,7 @@
 
 use tepui_jobs_status::{FailedRun, JobState, RunResults, SkippedRun};
 
+use crate::exits::ExitRecord;
 use crate::schedule::OverlapPolicy;
 use crate::storage::job::StoredJob;
 use crate::storage::records::{RunProgress, RunRecord};
@@ -13,22 +14,14 @@ const MIN_OVERDUE_MS: u64 = 60_000;
 const MIN_HUNG_MS: u64 = 3_600_000;
 /// These bound the job list, which the leader polls.
 const MAX_RECENT_TIMES: usize = 14;
+const MAX_FAILED_TIMES: usize = 10;
 const MAX_LISTED_DEPENDENCIES: usize = 4;
 
-pub(crate) fn summarize_results(job: &StoredJob, now_ms: u64) -> Option<RunResults> {
+pub(crate) fn summarize_results(job: &StoredJob, exits: &ExitRecord, now_ms: u64) -> Option<RunResults> {
     if job.is_service() || job.record.stopped {
         return None;
     }
 
-    // A run that was canceled proves nothing either way.
-    let last = finished_runs(job).rfind(|run| run.status.state != JobState::Stopped);
-    let failed = last.filter(|run| run.status.state == JobState::Failed).map(|run| FailedRun {
-        run: run.status.run,
-        finished_at_ms: run.status.finished_at_ms.unwrap_or_default(),
-        counts: run.status.counts,
-        is_due_to_dependency: !run.released,
-        scheduled_time: run.status.scheduled_at_ms.map(|time_ms| job.format_time(time_ms)),
-    });
     let skipped = job.times.skip.as_ref().map(|skip| SkippedRun {
         skipped_at_ms: skip.at_ms,
         scheduled_time: skip.scheduled_at_ms.map(|time_ms| job.format_time(time_ms)),
@@ -36,7 +29,9 @@ pub(crate) fn summarize_results(job: &StoredJob, now_ms: u64) -> Option<RunResul
     });
 
     let mut results = RunResults {
-        failed,
+        failed: describe_failure(job, exits),
+        time_zone: Some(job.calendar().time_zone).filter(|zone| zone != "UTC"),
+        is_next_run_waiting: job.record.queued,
         succeeded_at_ms: successes(job)
             .last()
             .and_then(|run| run.finished_at_ms)
@@ -52,6 +47,30 @@ pub(crate) fn summarize_results(job: &StoredJob, now_ms: u64) -> Option<RunResul
         results.recent = job.list_times(MAX_RECENT_TIMES);
     }
     Some(results)
+}
+
+fn describe_failure(job: &StoredJob, exits: &ExitRecord) -> Option<FailedRun> {
+    let mut failures = job.list_open_failures();
+    let last = failures.pop_back()?;
+    let others: Vec<u64> = failures.iter().filter_map(|failure| failure.scheduled_at_ms).collect();
+
+    let run = job.record.runs.iter().find(|run| run.status.run == last.run);
+    let exit = run.map(|run| exits.find_for_run(run)).unwrap_or_default();
+    let unmet =
+        job.times.unmet_dependency.as_ref().filter(|(run, _)| last.is_due_to_dependency && *run == last.run);
+
+    Some(FailedRun {
+        run: last.run,
+        finished_at_ms: last.finished_at_ms,
+        counts: last.counts,
+        is_due_to_dependency: last.is_due_to_dependency,
+        scheduled_time: last.scheduled_at_ms.map(|time_ms| job.format_time(time_ms)),
+        unmet_dependency: unmet.map(|(_, why)| why.clone()),
+        exit_code: exit.code,
+        signal: exit.signal,
+        other_times: others.iter().take(MAX_FAILED_TIMES).map(|time_ms| job.format_time(*time_ms)).collect(),
+        omitted_times: others.len().saturating_sub(MAX_FAILED_TIMES),
+    })
 }
 
 fn find_overdue_run(job: &StoredJob, now_ms: u64) -> Option<u64> {

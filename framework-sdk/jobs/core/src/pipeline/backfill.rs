@@ -199,6 +199,15 @@ fn queue_runs(job: &mut StoredJob, now_ms: u64, times: &Times, time_zone: &str) 
 }
 
 fn describe(job: &StoredJob, times: &Times) -> TriggeredJob {
-    let times = times.iter().map(|&at_ms| TriggeredTime { at_ms, time: job.format_time(at_ms) });
+    // Several times come from the schedule itself, and need no search.
+    let find_previous = |at_ms: u64| match times.len() {
+        1 => job.find_due_time(at_ms).filter(|due_ms| *due_ms != at_ms),
+        _ => None,
+    };
+    let times = times.iter().map(|&at_ms| TriggeredTime {
+        at_ms,
+        time: job.format_time(at_ms),
+        previous_due_time: find_previous(at_ms).map(|due_ms| job.format_time(due_ms)),
+    });
     TriggeredJob { name: job.name.to_string(), version: job.record.version, times: times.collect() }
 }

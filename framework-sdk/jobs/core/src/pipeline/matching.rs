@@ -54,15 +54,16 @@ impl JobScheduler {
                     awaited = other.map(|other| other.stored.describe_wait());
                 }
                 DependencyState::Unmet(why) => {
-                    failed = Some(format!("run {} failed: job '{dependency}' {why}", run.status.run));
+                    failed = Some((run.status.run, format!("job '{dependency}' {why}")));
                 }
             }
         }
 
         let Some(job) = self.jobs.get_mut(name) else { return };
-        if let Some(message) = failed {
+        if let Some((number, why)) = failed {
             job.stored.edit().runs[position].aborted = true;
-            job.stored.log(self.context.now_ms, &message);
+            job.stored.log(self.context.now_ms, &format!("run {number} failed: {why}"));
+            job.stored.edit_times().unmet_dependency = Some((number, why));
         } else if awaited.is_some() {
             job.blocked_reason = awaited.map(WaitingReason::other);
             return;

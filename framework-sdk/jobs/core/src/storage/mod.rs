@@ -2,6 +2,7 @@
 
 pub(crate) mod dns;
 pub(crate) mod expired_keys;
+pub(crate) mod failures;
 pub(crate) mod gaps;
 pub(crate) mod job;
 pub(crate) mod records;

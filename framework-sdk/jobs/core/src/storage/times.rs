@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 use tepui_jobs_status::{JobState, RunTime, TimeState};
 
+use super::failures::OpenFailure;
 use super::job::StoredJob;
 use super::records::{RecordId, RunRecord, push_bounded};
 use crate::schedule::Schedule;
@@ -32,6 +33,10 @@ pub(crate) struct TimesRecord {
     pub(crate) skip: Option<SkipRecord>,
     /// The end of the last success that has left the history.
     pub(crate) succeeded_at_ms: Option<u64>,
+    /// The failures that were open after the last run that has left the history.
+    pub(super) failures: VecDeque<OpenFailure>,
+    /// The last run that failed through `after`, and why.
+    pub(crate) unmet_dependency: Option<(u64, String)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -177,7 +182,11 @@ impl StoredJob {
 
     /// Keeps the result of a run that leaves the history.
     pub(crate) fn archive(&mut self, run: &RunRecord) {
+        let mut failures = std::mem::take(&mut self.times.failures);
+        self.apply_result(&mut failures, run);
+
         let times = self.edit_times();
+        times.failures = failures;
         push_bounded(&mut times.results, run.to_result(), MAX_RESULTS);
         if run.status.state == JobState::Succeeded {
             times.succeeded_at_ms = run.status.finished_at_ms;
@@ -188,6 +197,9 @@ impl StoredJob {
     pub(crate) fn drop_old_results(&mut self) {
         while self.times.results.len() > MAX_RESULTS_IN_FULL_STORE {
             self.edit_times().results.pop_front();
+        }
+        while self.times.failures.len() > MAX_RESULTS_IN_FULL_STORE {
+            self.edit_times().failures.pop_front();
         }
     }
 

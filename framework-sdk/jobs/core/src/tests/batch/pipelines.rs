@@ -169,6 +169,7 @@ fn a_trigger_runs_the_fix_for_the_failed_time_with_the_dependents() {
     cluster.run(&JobSpec { retries: 1, ..step("a", "1 8 * * *", &[]) });
 
     let failed = cluster.status("b").summary.results.unwrap().failed.unwrap();
+    assert_eq!(failed.unmet_dependency.unwrap(), "job 'a' did not succeed for 2027-01-15T08:01:00+00:00");
     cluster.trigger("", "a", request(failed.scheduled_time.as_deref(), None)).unwrap();
     assert_eq!(cluster.status("a").runs[1].version, Some(2));
     for name in ["a", "b"] {
@@ -192,6 +193,44 @@ fn a_backfill_longer_than_the_history_reaches_each_dependent_at_its_own_times() 
     cluster.restart();
     assert_eq!(cluster.finish_all("b"), days);
     assert_eq!(cluster.finish_all("c"), ["2026-12-07T06:00:00+00:00", "2026-12-14T06:00:00+00:00"]);
+}
+
+#[test]
+fn a_failed_night_stays_open_until_its_own_or_a_regular_success() {
+    let mut cluster = start(&[step("a", "30 8 * * *", &[])]);
+    let read = |cluster: &mut TestCluster| {
+        let failed = cluster.status("a").summary.results.unwrap().failed?;
+        Some((failed.scheduled_time?, failed.other_times))
+    };
+    let night = |day: u32| format!("2026-12-{day:02}T08:30:00+00:00");
+
+    cluster.trigger("", "a", request(Some("2026-12-01"), Some("2026-12-25"))).unwrap();
+    for day in 1..=25 {
+        cluster.end("a", if [2, 5, 8].contains(&day) { TaskFailed } else { TaskFinished });
+    }
+    cluster.restart();
+    assert_eq!(read(&mut cluster), Some((night(8), vec![night(2), night(5)])));
+
+    for (at, previous) in [("2026-12-08", None), ("2026-12-05 09:30:00+00:00", Some(night(5)))] {
+        let jobs = cluster.trigger("", "a", request(Some(at), None)).unwrap();
+        assert_eq!(jobs[0].times[0].previous_due_time, previous);
+        cluster.finish_all("a");
+        assert_eq!(read(&mut cluster), Some((night(5), vec![night(2)])));
+    }
+
+    cluster.go_to_minute(30);
+    cluster.finish_all("a");
+    assert_eq!(read(&mut cluster), None);
+}
+
+#[test]
+fn a_trigger_for_now_ends_the_failure_of_an_earlier_one() {
+    let mut cluster = start(&[step("a", "@daily", &[])]);
+    for (end, is_open) in [(TaskFailed, true), (TaskFinished, false)] {
+        cluster.trigger("", "a", request(None, None)).unwrap();
+        cluster.end("a", end);
+        assert_eq!(cluster.status("a").summary.results.unwrap().failed.is_some(), is_open);
+    }
 }
 
 #[test]
@@ -346,6 +385,7 @@ fn a_times_record_of_format_1_is_recovered() {
     // The queued run fails, because `a` has none for its time.
     assert_eq!(cluster.time_states("b"), [Succeeded, Stopped, Skipped, Failed]);
     let results = cluster.status("b").summary.results.unwrap();
+    assert_eq!(results.failed.unwrap().other_times.len(), 1);
     assert_eq!(
         (results.succeeded_at_ms, results.skipped.unwrap().message),
         (Some(START_MS), "skipped".to_owned())
