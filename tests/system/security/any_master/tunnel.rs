@@ -122,7 +122,13 @@ async fn a_team_works_through_one_port_of_a_standby() -> Result<()> {
     }
     let as_etl = |line: &'static str| laptop.run("etl", line, Stdio::null());
 
-    let raft: Value = serde_json::from_str(&as_etl("raft status --output json").await?)?;
+    // This command asks each master only once, and a busy one may not respond in time.
+    let read_raft = || async {
+        let raft: Value = serde_json::from_str(&as_etl("raft status --output json").await.ok()?).ok()?;
+        let is_complete = raft["masters"].as_array()?.iter().all(|master| master["status"].is_object());
+        is_complete.then_some(raft)
+    };
+    let raft = harness::eventually("the status of every master", read_raft).await?;
     assert_eq!(raft["masters"].as_array().map(Vec::len), Some(3), "{raft}");
 
     std::fs::write(laptop.dir.join("note"), "uploaded\n")?;
