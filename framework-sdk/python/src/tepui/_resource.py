@@ -8,6 +8,8 @@ from numbers import Real
 from typing import Any
 from urllib.parse import quote
 
+import httpx
+
 from ._transport import FIRST_ATTEMPT_TIMEOUT, Effect, Request, Transport
 from .errors import Invalid, NotFound, TepuiError, Unavailable, WaitTimeout
 
@@ -38,6 +40,11 @@ def call(transport: Transport, request: Request, timeout: float | None = None) -
         remedy = "the masters need release 0.3.0, or a later one that has it"
         raise TepuiError(f"the server has no route {request.path}; {remedy}") from None
 
+    return decode(request, response)
+
+
+def decode(request: Request, response: httpx.Response) -> Json:
+    """Returns the JSON body of a response."""
     try:
         result: Json = response.json()
     except ValueError:

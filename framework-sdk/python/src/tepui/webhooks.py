@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from . import _resource
 from ._transport import Effect, Request, Transport
-from .errors import Invalid
+from .errors import Invalid, NotFound
 
 _PATH = "/tepui/v1/webhooks"
 
@@ -58,7 +58,14 @@ class Webhooks:
     def _post(self, action: str, name: str, **settings: Any) -> builtins.list[str]:
         body = json.dumps({"action": action, "name": name, **settings}).encode()
         request = Request("POST", _PATH, Effect.IDEMPOTENT, {}, {"Content-Type": "application/json"}, body)
-        return [*_resource.call(self._transport, request)["warnings"]]
+        try:
+            response = self._transport.call(request)
+        except NotFound:
+            # Either the webhook or the route is missing. Older masters lack the list too, and its error says so.
+            self.list()
+            raise
+
+        return [*_resource.decode(request, response)["warnings"]]
 
     def list(self) -> builtins.list[WebhookStatus]:
         """Lists the webhooks."""
