@@ -209,6 +209,7 @@ fn a_file_of_the_other_kind_gets_one_sentence() {
 
     for (text, commands, message) in [
         (service, "submit,stream submit,stream run,stream plan", "describes a service or a batch job"),
+        (JOB, "job validate,job plan", "describes a stream"),
         ("#!/bin/sh\n#SBATCH -n 2\nsrun a\n", "job run,job import", "is a Slurm script"),
         (mixed.as_str(), "job run,submit", "both a job's `command` and a stream's `source`"),
     ] {

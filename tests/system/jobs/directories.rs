@@ -47,9 +47,6 @@ async fn a_directory_is_checked_whole_and_only_its_changes_run() -> Result<()> {
     cluster.write("app/seed.toml", &SEED.replace("migrate", "absent"))?;
     cluster.expect_failure("run app", "app/seed.toml: line 3: after: there is no job 'absent'").await?;
     assert_contains(&cluster.run("status").await?, "no jobs");
-    let verdict = run_as(&cluster.0, None, "job validate app/copy.toml", 0).await?;
-    assert_contains(&verdict, "stream copy is valid");
-    assert_contains(&cluster.run("plan app/copy.toml").await?, "stream copy is new");
 
     cluster.write("app/seed.toml", SEED)?;
     cluster.expect_failure("run app --wait", "app/copy.toml was not applied").await?;

@@ -50,7 +50,7 @@ enum JobCommand {
     },
     /// Show what `run` would change.
     Plan {
-        /// Job file or stream file (TOML or JSON), or a directory of them.
+        /// Job file (TOML or JSON), or a directory of job and stream files.
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,
@@ -59,7 +59,7 @@ enum JobCommand {
     },
     /// Check a job file, and list the next times of its schedule. Contacts no cluster.
     Validate {
-        /// Job file or stream file (TOML or JSON), or a directory of them.
+        /// Job file (TOML or JSON), or a directory of job and stream files.
         file: PathBuf,
         #[command(flatten)]
         uploads: UploadFlags,

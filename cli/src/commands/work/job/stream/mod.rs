@@ -2,7 +2,6 @@
 
 pub(super) mod change;
 pub(super) mod logs;
-pub(super) mod plan;
 
 pub(super) const NO_INDEXES: &str =
     "--index does not apply to a stream, whose tasks have no indexes; remove it";
