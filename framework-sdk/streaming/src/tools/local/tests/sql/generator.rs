@@ -172,7 +172,8 @@ impl Generator {
 
     /// Returns the top records or groups of each key. The sort keys leave no tie between different rows.
     fn generate_ranking(&mut self, filter: &str) -> Query {
-        let (key, value) = (self.generate_value(1), self.generate_value(1));
+        let key = self.generate_value(1);
+        let value = self.generate_value(1);
         let direction = self.pick(&["", "DESC", "NULLS FIRST", "DESC NULLS FIRST"]);
         let limit = self.pick(&["= 1", "<= 3", "= 2", "IN (1, 3)", "< 3 AND x IS NOT NULL"]);
         let form = self.pick(&["@ QUALIFY n", "SELECT * FROM (@) ranked WHERE n"]);
