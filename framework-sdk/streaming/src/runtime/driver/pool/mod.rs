@@ -3,7 +3,7 @@
 //! ```text
 //! listener.rs    accepts and authenticates executors
 //! connection.rs  one executor's frames, pings and idle timeout
-//! dispatch.rs    slot scheduling and retries (pure)
+//! dispatch/      slot scheduling and retries (pure)
 //! slots.rs       the engine's `SlotExecutor` implementation on top of these
 //! ```
 
