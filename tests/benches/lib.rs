@@ -57,7 +57,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 49] = [
+pub const BENCHMARKS: [(&str, &str); 50] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -88,6 +88,7 @@ pub const BENCHMARKS: [(&str, &str); 49] = [
     ("restarts", "restarts"),
     ("state-restarts", "state-restarts"),
     ("busy-streams", "busy-streams"),
+    ("old-files", "old-files"),
     ("latency", "latency"),
     ("idle", "idle"),
     ("many-streams", "many-streams"),
@@ -156,6 +157,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
             streaming::hosts::run(settings, streaming::hosts::restarts_with_large_state).await?
         }
         "busy-streams" => streaming::hosts::run(settings, streaming::hosts::busy_streams).await?,
+        "old-files" => Box::pin(streaming::latency::measure_old_files(settings)).await?,
         "latency" => Box::pin(streaming::latency::measure_latency(settings)).await?,
         "idle" => Box::pin(streaming::latency::measure_idle(settings)).await?,
         "many-streams" => Box::pin(streaming::latency::measure_many_streams(settings)).await?,

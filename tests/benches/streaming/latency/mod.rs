@@ -4,6 +4,7 @@
 //! without the sender and the sink's server.
 
 mod many_streams;
+mod old_files;
 mod outputs;
 mod postgres;
 mod senders;
@@ -15,6 +16,7 @@ use futures::future::try_join_all;
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
 pub(crate) use self::many_streams::measure_many_streams;
+pub(crate) use self::old_files::measure_old_files;
 use self::outputs::{FileOutput, KafkaOutput, Output, Webhook};
 use self::postgres::PostgresOutput;
 use self::senders::{Input, Sender, create_http_client};

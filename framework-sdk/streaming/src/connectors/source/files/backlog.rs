@@ -102,6 +102,10 @@ impl Backlog {
         self.queue.is_empty()
     }
 
+    pub(super) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     pub(super) fn unread_bytes(&self) -> u64 {
         self.queue.iter().map(|file| file.bytes).sum()
     }

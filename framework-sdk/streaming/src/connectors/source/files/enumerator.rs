@@ -5,6 +5,8 @@
 //!
 //! Partly read files stay open, so a compressed file is decompressed once and not once per batch.
 
+mod discovery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -14,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 use tepui_std_ext::sync::get_unshared;
 
+use self::discovery::Discovery;
 use super::access_points::AccessPoints;
 use super::archive::ArchivedObjects;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
@@ -25,7 +28,7 @@ use super::objects::{RenameDetector, find_slow_rename};
 use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::parquet_ranges::ParquetFiles;
 use super::reader::MAX_OPEN_FILES;
-use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
+use super::reconcile::{ContentVerifier, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
@@ -43,8 +46,10 @@ pub(super) const MAX_FILES_PER_SCAN: usize = 1024;
 const MAX_NAME_BYTES_PER_SCAN: usize = 128 << 10;
 /// Maximum number of completely read files in the position.
 pub(super) const MAX_POSITION_FILES: usize = 10_000;
-/// A directory with up to this many files is listed for every scan.
-const ALWAYS_LISTED_FILES: usize = 2_000;
+/// Every commit stores the position. So beyond this many files, a job that has no use for the entries of completely
+/// read files keeps only a few.
+const MAX_UNTRIMMED_FILES: usize = 500;
+const TRIMMED_POSITION_FILES: usize = 32;
 /// In S3 it takes several requests to look for a table above the prefix, so that is repeated only after this time.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A scan keeps this much of its input, so that a small batch can be divided at any record.
@@ -86,8 +91,9 @@ pub(crate) struct FileEnumerator {
     is_prefix_unused: bool,
     /// A file that the last listing could not classify yet.
     postponed: Option<String>,
-    /// Until then, scans use the last listing.
-    next_listing_at: Option<Instant>,
+    discovery: Discovery,
+    /// The job is endless, and needs no event times of files that it has read.
+    trims_position: bool,
     next_table_check_at: Option<SystemTime>,
     /// Partly read files, the latest one last. The mutex only makes the enumerator `Sync`, which decoders are not.
     open_files: Mutex<Vec<OpenFile>>,
@@ -124,7 +130,8 @@ impl FileEnumerator {
             listed_files: 0,
             is_prefix_unused: false,
             postponed: None,
-            next_listing_at: None,
+            discovery: Discovery::new(job, dir, Instant::now()),
+            trims_position: !job.source.finite && !job.uses_watermark(),
             next_table_check_at: None,
             open_files: Mutex::default(),
             parquet: ParquetFiles::new(&job.source),
@@ -226,22 +233,12 @@ impl FileEnumerator {
         limits: ScanLimits,
         now: SystemTime,
     ) -> Result<Scan, SourceError> {
-        let is_due = self.next_listing_at.is_none_or(|at| at <= Instant::now());
-        let mut is_complete = false;
         let may_end = self.source.finite && self.backlog.is_empty();
         if may_end {
             // Makes every postponed full check due.
             self.verifier = ContentVerifier::default();
         }
-        if is_due || may_end {
-            is_complete = match self.refresh(position, now) {
-                // A listing is not atomic: it can miss both names of a file that is just being renamed.
-                Err(SourceError::Missing { .. } | SourceError::Changed { .. }) => {
-                    self.refresh(position, now)?
-                }
-                refreshed => refreshed?,
-            };
-        }
+        let mut is_complete = self.discover(position, may_end, now)?;
 
         self.access_points = AccessPoints::default();
         self.backlog.align(position);
@@ -320,9 +317,11 @@ impl FileEnumerator {
             return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
         }
 
+        let mut watcher = self.open_watcher();
         let started = Instant::now();
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
-        let mut listing = listing::list(&self.dir, &mut self.index.selection, &outputs, now)?;
+        let mut listing =
+            listing::list_and_watch(&self.dir, &mut self.index.selection, &outputs, now, watcher.as_mut())?;
         let listing_time = started.elapsed();
         self.check_ancestors(&listing, now)?;
 
@@ -346,6 +345,12 @@ impl FileEnumerator {
             self.archived.skip_after(error, &self.dir, |name| Some(listing.stamp(name)?.id), now)?;
         }
 
+        self.rebuild_backlog();
+        self.record_listing(&listing, watcher, listing_time);
+        Ok(self.postponed.is_none())
+    }
+
+    fn rebuild_backlog(&mut self) {
         let mut unread: Vec<_> = self
             .index
             .present()
@@ -355,10 +360,6 @@ impl FileEnumerator {
         unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
         self.backlog
             .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
-
-        let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
-        self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
-        Ok(self.postponed.is_none())
     }
 
     fn reconcile(
@@ -575,8 +576,12 @@ impl FileEnumerator {
             self.archived.contains(name) || self.index.get(name).map_or(!may_return, |file| file.done)
         };
         let renamed = others().filter(|(name, at)| !at.done && has_left(name));
-        let excess =
-            others().filter(|(_, at)| at.done).take(position.len().saturating_sub(MAX_POSITION_FILES));
+
+        let is_trimmed = self.trims_position
+            && !self.index.selection.legacy
+            && position.len().max(self.listed_files as usize) > MAX_UNTRIMMED_FILES;
+        let limit = if is_trimmed { TRIMMED_POSITION_FILES } else { MAX_POSITION_FILES };
+        let excess = others().filter(|(_, at)| at.done).take(position.len().saturating_sub(limit));
 
         renamed.chain(excess).map(|(name, _)| Chunk::tombstone(name.clone())).collect()
     }

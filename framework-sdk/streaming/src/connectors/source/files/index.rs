@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use super::listing::unix_ns;
-use crate::storage::file_index::{FileSelection, IndexSnapshot, TrackedFile};
+use crate::connectors::source::format::classify;
+use crate::storage::file_index::{FileSelection, FileStamp, IndexSnapshot, TrackedFile};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
 /// Magic number and format version of a segment. Postcard-encoded entries follow.
@@ -124,7 +125,30 @@ impl FileIndex {
 
     /// Returns the files that were there at the last listing.
     pub(super) fn present(&self) -> impl Iterator<Item = (&str, &TrackedFile)> {
-        self.entries.iter().filter(|(key, _)| !key.starts_with('/')).map(|(key, entry)| (key.as_str(), entry))
+        let entries = self.entries.range(.."/".to_owned()).chain(self.entries.range("0".to_owned()..));
+        entries.map(|(key, entry)| (key.as_str(), entry))
+    }
+
+    pub(super) fn count_present(&self) -> usize {
+        self.entries.len() - self.gone().count()
+    }
+
+    /// Returns whether there is nothing to reconcile for a file that has `stamp` now, or is missing.
+    pub(super) fn is_current(&self, name: &str, stamp: Option<FileStamp>) -> bool {
+        match (self.get(name), stamp) {
+            (Some(entry), Some(stamp)) if entry.is_copy => entry.stamp.is_like(stamp),
+            (Some(entry), Some(stamp)) => entry.stamp.is_current(stamp),
+            (entry, stamp) => entry.is_none() && stamp.is_none(),
+        }
+    }
+
+    /// Returns the names of the compressed copies of a file.
+    pub(super) fn list_copies<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+        // `/` is the character after `.`.
+        let longer = self.entries.range(format!("{name}.")..format!("{name}/"));
+        longer
+            .filter(move |(key, entry)| entry.is_copy && classify(key).uncompressed == name)
+            .map(|(key, _)| key)
     }
 
     /// Returns the files that are gone, oldest first, by key.

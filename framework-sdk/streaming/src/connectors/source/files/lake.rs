@@ -67,6 +67,11 @@ impl TableFormat {
         }
     }
 
+    /// Returns whether a directory entry of this name is, or may become, the log of a table.
+    pub(super) fn may_be_log(name: &str) -> bool {
+        Self::ALL.into_iter().any(|format| format.log_dir() == name)
+    }
+
     /// Returns the format whose log the local directory entry `name` at `path` is.
     pub(super) fn of_entry(name: &str, path: impl FnOnce() -> PathBuf) -> Option<Self> {
         Self::ALL.into_iter().find(|format| format.log_dir() == name).filter(|format| format.is_log(&path()))

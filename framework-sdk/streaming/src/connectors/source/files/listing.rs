@@ -13,6 +13,7 @@ use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 
 use super::lake::{self, ListedTables, TableFormat};
 use super::objects::list_objects;
+use super::watcher::DirectoryWatcher;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
 use crate::language::job::{Directory, FileFormat};
@@ -171,6 +172,8 @@ impl SkippedFiles {
 pub(super) struct Listing {
     /// Input files by their relative path, sorted.
     pub(super) files: Vec<(String, FileStamp)>,
+    /// The paths that were looked at, if not all were.
+    pub(super) scope: Option<BTreeSet<String>>,
     pub(super) skipped: SkippedFiles,
     /// No key has the prefix, which is the closest that S3 has to a missing directory.
     pub(super) is_prefix_unused: bool,
@@ -222,10 +225,21 @@ pub(super) fn list(
     outputs: &[&Path],
     now: SystemTime,
 ) -> Result<Listing, SourceError> {
+    list_and_watch(dir, selection, outputs, now, None)
+}
+
+/// Like [`list`], and makes `watcher` follow all later changes.
+pub(super) fn list_and_watch(
+    dir: &Directory,
+    selection: &mut FileSelection,
+    outputs: &[&Path],
+    now: SystemTime,
+    watcher: Option<&mut DirectoryWatcher>,
+) -> Result<Listing, SourceError> {
     let root_name = dir.path.display().to_string();
     let mut listing = match &dir.bucket {
         Some(bucket) => list_objects(bucket.client(), dir, selection, outputs)?,
-        None => list_directory(dir, selection, outputs, now)?,
+        None => list_directory(dir, selection, outputs, now, watcher)?,
     };
 
     listing.files.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -256,7 +270,7 @@ pub(super) fn is_ignored(name: &str, holds_output: bool) -> bool {
 }
 
 /// Returns whether a path leads to nothing.
-fn is_dangling(error: &io::Error) -> bool {
+pub(super) fn is_dangling(error: &io::Error) -> bool {
     matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP))
 }
 
@@ -265,6 +279,7 @@ fn list_directory(
     selection: &FileSelection,
     outputs: &[&Path],
     now: SystemTime,
+    mut watcher: Option<&mut DirectoryWatcher>,
 ) -> Result<Listing, SourceError> {
     let identify = |metadata: Metadata| (metadata.dev(), metadata.ino());
     let root_name = dir.path.display().to_string();
@@ -283,6 +298,9 @@ fn list_directory(
     let mut pending = BTreeSet::from([String::new()]);
     while let Some(prefix) = pending.pop_first() {
         let path = dir.path.join(&prefix);
+        if let Some(watcher) = &mut watcher {
+            watcher.add_directory(&path, &prefix);
+        }
         let entries = match fs::read_dir(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound && !prefix.is_empty() => continue,
             entries => entries.map_err(SourceError::io(&path.display().to_string()))?,
@@ -295,13 +313,24 @@ fn list_directory(
             if let Some(format) = TableFormat::of_entry(&name, || entry.path()) {
                 listing.tables.insert(prefix.clone(), format);
             }
+            if let Some(watcher) = &mut watcher {
+                // Only a full listing finds the files that a table owns.
+                watcher.is_reliable &= !TableFormat::may_be_log(&name);
+            }
             if is_ignored(&name, holds_output) {
                 continue;
             }
 
             let relative = format!("{prefix}{name}");
             let is_valid = !is_hidden(&name) && raw_name.to_str().is_some();
-            match fs::metadata(entry.path()) {
+            // Relative to the open directory, which saves the lookup of its path.
+            let is_symlink = entry.file_type().ok().is_none_or(|kind| kind.is_symlink());
+            let target = if is_symlink { fs::metadata(entry.path()) } else { entry.metadata() };
+            if let Some(watcher) = &mut watcher {
+                watcher.add_entry(&relative, is_symlink, target.as_ref().ok());
+            }
+
+            match target {
                 Ok(metadata) if metadata.is_dir() => {
                     if is_valid && selection.selects_directory(&name) {
                         if visited.insert(identify(metadata)) {

@@ -3,7 +3,8 @@
 //! ```text
 //! connector.rs    the traits of a source
 //! listing.rs      directory listing, and the selection of input files
-//! objects.rs      the same for a prefix in S3, and the identity of objects
+//! watcher.rs      the changes of a large local directory between listings
+//! objects.rs      the listing of a prefix in S3, and the identity of objects
 //! archive.rs      objects that must be restored before they can be read
 //! lake.rs         recognizes Delta Lake, Iceberg and Hudi tables, which are refused
 //! fingerprint.rs  checksums of the content that has been read
@@ -39,6 +40,7 @@ mod reconcile;
 mod relocate;
 #[cfg(test)]
 mod tests;
+mod watcher;
 
 pub(crate) use columns_changed::{convert_index, find_selection_conflict};
 pub(crate) use connector::FileSource;

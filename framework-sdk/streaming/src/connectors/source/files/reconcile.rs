@@ -251,8 +251,13 @@ impl<'a> Reconciler<'a> {
     /// Verifies the files that have changed, and marks those as gone that are missing or have other content.
     fn check_known_files(&mut self) -> Result<VanishedUnread, SourceError> {
         let listing = self.listing;
-        let changed: Vec<_> = (self.index.present())
-            .map(|(name, entry)| (name, *entry, listing.stamp(name)))
+        let index = &*self.index;
+        let known: Box<dyn Iterator<Item = (&str, TrackedFile)>> = match &listing.scope {
+            Some(names) => Box::new(names.iter().filter_map(|name| Some((name.as_str(), index.get(name)?)))),
+            None => Box::new(index.present().map(|(name, entry)| (name, *entry))),
+        };
+        let changed: Vec<_> = known
+            .map(|(name, entry)| (name, entry, listing.stamp(name)))
             .filter(|(_, entry, stamp)| {
                 entry.is_copy || stamp.is_none_or(|stamp| !entry.stamp.is_current(stamp))
             })

@@ -6,6 +6,7 @@ mod parquet;
 mod ranges;
 mod scanning;
 mod selection;
+mod watching;
 
 use std::fs;
 use std::io::Write as _;
