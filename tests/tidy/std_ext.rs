@@ -20,7 +20,7 @@ const COPIES: [(&str, &str); 9] = [
 const RENAME: &str = "fs::rename(";
 
 /// The files that rename something which they have not just written in one step.
-const MAY_RENAME: [&str; 18] = [
+const MAY_RENAME: [&str; 19] = [
     // Directories and symlinks.
     "containerizer/cgroups/mod.rs",
     "isolators/posix.rs",
@@ -32,6 +32,7 @@ const MAY_RENAME: [&str; 18] = [
     "raft-store/src/recovery.rs",
     // Files that exist already, or that a library writes.
     "sink/files/mod.rs",
+    "files/cleanup/local.rs",
     "local/run_dir.rs",
     "security/audit.rs",
     "log/open.rs",

@@ -16,6 +16,17 @@ pub(crate) struct IndexSnapshot {
     pub(crate) segments: Vec<FileRef>,
     pub(crate) changes: Vec<(String, Option<TrackedFile>)>,
     pub(crate) events: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cleanup: Option<CleanupRound>,
+}
+
+/// The latest round of a job that archives or deletes its input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CleanupRound {
+    /// Seconds since the Unix epoch, but always above the last round's.
+    pub(crate) number: u64,
+    /// The files that may be removed once this is committed.
+    pub(crate) files: Vec<String>,
 }
 
 /// The rules that select input files. They are stored with the position, so that a job keeps them.

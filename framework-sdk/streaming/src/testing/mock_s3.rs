@@ -156,6 +156,12 @@ impl MockState {
             "PUT" if request.headers.contains_key("if-none-match") && self.objects.contains_key(&key) => {
                 reject(StatusCode::PRECONDITION_FAILED, "PreconditionFailed")
             }
+            "PUT" if request.headers.contains_key("x-amz-copy-source") => {
+                let original =
+                    request.headers["x-amz-copy-source"].to_str().unwrap().trim_start_matches("/b/");
+                self.objects.insert(key, self.objects[original].clone());
+                "<CopyObjectResult/>".into_response()
+            }
             "PUT" => {
                 self.objects.insert(key, request.body.clone());
                 [("etag", "1")].into_response()

@@ -235,7 +235,7 @@ pub(super) const SOURCE_FILES: &Bound = &Bound {
     noun: "input files",
     unit: Unit::Count,
     consequence: "it fails",
-    remedy: "Move the files that it has read out of its source directory.",
+    remedy: "Move the files that it has read out of its source directory, or set `source.cleanup`.",
     command: "tepui stream status {}",
 };
 

@@ -72,6 +72,12 @@ struct RunReport<'a> {
 pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let job = WorkloadFile::read(&args.job, output::notices())?.parse_stream()?.for_local_run();
     let name = &job.name;
+    if (args.fresh || args.clean) && job.source.deletes_input() {
+        anyhow::bail!(
+            "{name} deletes its input, so its output may be the only copy; to delete that too, turn \
+             `source.cleanup` off and run with --clean"
+        );
+    }
     if (args.fresh || args.clean) && LocalRun::delete(&job)? {
         print_status(&format!("deleted the previous run of {name}"));
     } else if args.clean {

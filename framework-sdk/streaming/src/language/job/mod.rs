@@ -71,7 +71,9 @@ pub use spec::call::Call;
 pub(crate) use spec::call::python::PythonModule;
 pub use spec::checkpoint::Checkpoint;
 pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};
-pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern, SimilarFiles};
+pub use spec::directory::{
+    Compression, Dialect, Directory, FileFormat, LinePattern, SimilarFiles, SourceCleanup,
+};
 pub use spec::generator::Generator;
 #[cfg(test)]
 pub(crate) use spec::generator::NEXMARK_COLUMNS;

@@ -6,6 +6,7 @@
 //! ```text
 //! retry.rs          which errors are waited out; error.rs classifies them
 //! upload.rs         writes, in parts if they are large
+//! removal.rs        copies and deletions of one version
 //! object_reader.rs  ranged reads of one version
 //! request.rs        single attempts; listing.rs has those of listings
 //! transfer.rs       HTTP with timeouts on progress, on the clients of connector.rs
@@ -22,6 +23,7 @@ mod expiration;
 mod listing;
 mod object_reader;
 mod profile;
+mod removal;
 mod request;
 mod retry;
 mod sso;

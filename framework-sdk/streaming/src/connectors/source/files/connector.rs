@@ -48,7 +48,7 @@ impl SplitEnumerator for FileSource {
         let position = position.clone();
         let scan = self.run(move |files| files.scan(&position, limits, SystemTime::now())).await??;
         if let Some(files) = &mut self.idle {
-            files.report_objects(problems);
+            files.report_problems(problems);
         }
         Ok(scan)
     }

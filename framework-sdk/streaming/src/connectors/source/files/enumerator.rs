@@ -20,6 +20,7 @@ use self::discovery::Discovery;
 use super::access_points::AccessPoints;
 use super::archive::ArchivedObjects;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
+use super::cleanup::SourceCleaner;
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
 use super::lake;
@@ -92,6 +93,7 @@ pub(crate) struct FileEnumerator {
     /// A file that the last listing could not classify yet.
     postponed: Option<String>,
     discovery: Discovery,
+    cleaner: SourceCleaner,
     /// The job is endless, and needs no event times of files that it has read.
     trims_position: bool,
     next_table_check_at: Option<SystemTime>,
@@ -131,6 +133,7 @@ impl FileEnumerator {
             is_prefix_unused: false,
             postponed: None,
             discovery: Discovery::new(job, dir, Instant::now()),
+            cleaner: SourceCleaner::new(job, dir),
             trims_position: !job.source.finite && !job.uses_watermark(),
             next_table_check_at: None,
             open_files: Mutex::default(),
@@ -176,6 +179,18 @@ impl FileEnumerator {
         self.index.save(disk, &self.state_dir, name)
     }
 
+    /// Returns whether files wait for [`Self::clean`].
+    pub(crate) fn has_cleanup(&self) -> bool {
+        self.cleaner.has_round()
+    }
+
+    /// Archives or deletes some files, given the cleanup round of the committed index.
+    pub(crate) fn clean(&mut self, committed_round: u64, disk: Disk) -> Result<(), SourceError> {
+        self.cleaner.run(&mut self.index, committed_round, disk)?;
+        self.listed_files = self.index.count_present() as u64;
+        Ok(())
+    }
+
     /// Returns the fingerprint of a file up to the end of its first record, as of the last scan.
     pub(crate) fn head(&self, name: &str) -> Option<Fingerprint> {
         Some(self.index.get(name)?.content?.head)
@@ -186,8 +201,9 @@ impl FileEnumerator {
         self.skipped.count + self.archived.count()
     }
 
-    pub(crate) fn report_objects(&mut self, problems: &ProblemTracker) {
+    pub(crate) fn report_problems(&mut self, problems: &ProblemTracker) {
         self.archived.report(problems);
+        self.cleaner.report(problems);
 
         let Some((old, new)) = self.slow_rename.take() else { return };
         let message =
@@ -284,6 +300,9 @@ impl FileEnumerator {
 
         scan.exhausted = is_complete && self.backlog.is_empty();
         scan.has_backlog = !self.backlog.is_empty();
+        if self.cleaner.select(&mut self.index, scan.exhausted, now) {
+            scan.exhausted = false;
+        }
         scan.must_commit = self.index.needs_commit;
         self.complete_scan(&mut scan, position, now);
         Ok(scan)
@@ -317,6 +336,8 @@ impl FileEnumerator {
             return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
         }
 
+        self.cleaner.recover(&mut self.index)?;
+
         let mut watcher = self.open_watcher();
         let started = Instant::now();
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
@@ -324,6 +345,7 @@ impl FileEnumerator {
             listing::list_and_watch(&self.dir, &mut self.index.selection, &outputs, now, watcher.as_mut())?;
         let listing_time = started.elapsed();
         self.check_ancestors(&listing, now)?;
+        self.cleaner.forget_inherited(&mut self.index, &listing)?;
 
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use super::listing::unix_ns;
 use crate::connectors::source::format::classify;
-use crate::storage::file_index::{FileSelection, FileStamp, IndexSnapshot, TrackedFile};
+use crate::storage::file_index::{CleanupRound, FileSelection, FileStamp, IndexSnapshot, TrackedFile};
 use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
 /// Magic number and format version of a segment. Postcard-encoded entries follow.
@@ -33,6 +33,7 @@ pub(super) struct FileIndex {
     pub(super) events: Vec<String>,
     /// Whether more than a stamp has changed since the last snapshot.
     pub(super) needs_commit: bool,
+    pub(super) cleanup: Option<CleanupRound>,
     entries: BTreeMap<String, TrackedFile>,
     segments: Vec<FileRef>,
     /// The keys whose entries differ from those in the segments.
@@ -45,7 +46,7 @@ impl FileIndex {
     }
 
     pub(super) fn load(snapshot: IndexSnapshot, dir: &StorageLocation) -> Result<Self, FileFault> {
-        let IndexSnapshot { selection, segments, changes, events } = snapshot;
+        let IndexSnapshot { selection, segments, changes, events, cleanup } = snapshot;
         let mut entries = BTreeMap::new();
         let mut apply = |key: &str, entry| {
             match entry {
@@ -62,7 +63,7 @@ impl FileIndex {
         }
 
         let changed = changes.into_iter().map(|(key, _)| key).collect();
-        Ok(Self { selection, events, needs_commit: false, entries, segments, changed })
+        Ok(Self { selection, events, needs_commit: false, cleanup, entries, segments, changed })
     }
 
     /// Returns a snapshot. If that needs a new segment, it is written to `dir` as `name`.
@@ -88,6 +89,7 @@ impl FileIndex {
             segments: self.segments.clone(),
             changes: self.changed.iter().map(|key| (key.clone(), self.get(key))).collect(),
             events: self.events.clone(),
+            cleanup: self.cleanup.clone(),
         })
     }
 

@@ -13,6 +13,7 @@
 //! matching.rs     recognizes gone files under new names
 //! enumerator.rs   split enumerator: finds record boundaries (driver)
 //! backlog.rs      the files with unread records: their order, and how they hold the watermark
+//! cleanup/        archives or deletes committed files
 //! relocate.rs     finds files that were renamed after their ranges were planned
 //! columns_changed.rs  converts the index of Parquet files to other columns
 //! open_file.rs    an open, decompressed input file
@@ -24,6 +25,7 @@
 mod access_points;
 mod archive;
 mod backlog;
+mod cleanup;
 mod columns_changed;
 mod connector;
 mod enumerator;

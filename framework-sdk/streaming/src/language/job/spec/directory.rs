@@ -3,14 +3,19 @@
 //! None of them is part of the topology hash, so a job that stopped at a file can resume with the key that the error
 //! names.
 
+mod cleanup;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use encoding_rs::{Encoding, ISO_2022_JP};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
+pub use self::cleanup::SourceCleanup;
+use self::cleanup::{CLEANUP_MODES, read_cleanup};
 use super::bucket::{BUCKET_KEYS, BucketAccess, BucketUse, read_files_path};
 use super::source::{ProducerKind, SourceProperties, SourceSpec};
 use crate::language::job::parse::section::Section;
@@ -73,6 +78,13 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
             "Read all files of a [lake table](../streaming/files.md#lake-tables), including those of \
              deleted rows",
         ),
+        Key::choice("cleanup", &CLEANUP_MODES)
+            .default("off")
+            .about("{choices}: [removes the files](../streaming/files.md#cleanup) that are committed"),
+        Key::path("archive_path").about("Existing directory, or prefix in the same bucket, for `cleanup`"),
+        Key::duration("cleanup_delay", Duration::ZERO, Duration::from_hours(365 * 24))
+            .default("15m")
+            .about("Time without a change before an endless job removes a file, up to {max}"),
     ],
     includes: &[DIALECT_KEYS, BUCKET_KEYS],
 };
@@ -149,6 +161,8 @@ pub struct Directory {
     pub ignore_table_log: bool,
     /// Leave archived objects unread, instead of stopping at them.
     pub skips_archived: bool,
+    /// `None` if files stay after they are committed.
+    pub cleanup: Option<SourceCleanup>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -255,7 +269,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         }
     });
 
-    Directory {
+    let dir = Directory {
         path,
         compression,
         format,
@@ -267,7 +281,10 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         bucket,
         ignore_table_log: section.boolean("ignore_table_log"),
         skips_archived: section.choice("on_archived", &ON_ARCHIVED),
-    }
+        cleanup: None,
+    };
+    let cleanup = read_cleanup(section, &dir);
+    Directory { cleanup, ..dir }
 }
 
 fn reject_keys_of_other_formats(section: &mut Section<'_>, format: FileFormat) {
@@ -373,7 +390,11 @@ impl SourceSpec for Directory {
     fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.bucket {
             Some(bucket) => bucket.config.paths(),
-            None => vec![("source.path", &self.path)],
+            None => {
+                let mut paths = vec![("source.path", self.path.as_path())];
+                paths.extend(self.archive_path().map(|path| ("source.archive_path", path)));
+                paths
+            }
         }
     }
 }

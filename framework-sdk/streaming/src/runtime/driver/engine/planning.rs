@@ -153,6 +153,18 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(Some(plan))
     }
 
+    /// Archives or deletes the input files that the last commit has released.
+    pub(super) async fn clean_source(&mut self) -> Result<(), EngineError> {
+        let committed = self.extension.files.as_ref().and_then(|index| index.cleanup.as_ref());
+        if let Some(round) = committed.map(|round| round.number)
+            && self.enumerator.files().is_some_and(|files| files.has_cleanup())
+        {
+            let disk = self.setup.disk;
+            self.enumerator.with_files(move |files| files.clean(round, disk)).await?.transpose()?;
+        }
+        Ok(())
+    }
+
     /// Returns the watermark that closes the windows of a source that `scan` has found idle.
     fn idle_watermark(&mut self, scan: &Scan) -> Option<i64> {
         let has_input = scan.has_backlog || scan.chunks.iter().any(|chunk| !chunk.ends.is_empty());

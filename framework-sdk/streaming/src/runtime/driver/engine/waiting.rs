@@ -31,6 +31,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             let started = Instant::now();
             let last_batch = self.register.committed.batch;
             self.take_turn(&mut schedule, started).await?;
+            Box::pin(self.clean_source()).await?;
 
             // A scan that finds nothing is progress, unless input may be out of reach.
             let is_blocked = self.stalls.has_error(&[StallReason::Source, StallReason::Receivers]);

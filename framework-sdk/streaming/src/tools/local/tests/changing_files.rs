@@ -104,3 +104,21 @@ async fn a_misquoted_column_stops_a_new_job_but_not_a_released_one() {
     fixture.run_to_end(&job).await.unwrap();
     assert_eq!(fixture.sums(), sums_of_forty());
 }
+
+#[tokio::test]
+async fn a_finite_job_deletes_all_its_input_wherever_it_is_killed() {
+    let job = [("source.cleanup", text("delete"))];
+    for point in [Point::Planned, Point::BeforeCommit, Point::Committed, Point::Published] {
+        let fixture = Fixture::new();
+        write(&fixture.input("a.csv"), &records(0..25, |n| n));
+        write(&fixture.input("b.csv"), &records(25..40, |n| n));
+        for batch in 3..7 {
+            let result = fixture.run(&job, stop_at(point, batch)).await;
+            assert!(matches!(result, Ok(_) | Err(EngineError::Stopped(_))), "{point:?} of batch {batch}");
+        }
+
+        fixture.run_to_end(&job).await.unwrap();
+        assert_eq!(fixture.sums(), sums_of_forty(), "{point:?}");
+        assert!(!fixture.input("a.csv").exists() && !fixture.input("b.csv").exists(), "{point:?}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Tests of the file source, on real directories.
 
+mod cleanup;
 mod identity;
 mod lake;
 mod parquet;

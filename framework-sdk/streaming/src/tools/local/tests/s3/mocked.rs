@@ -100,7 +100,7 @@ fn a_restored_object_is_read_once_and_may_be_archived_again() {
         assert_eq!(scan(&mut files, 0), "ac");
         assert_eq!(files.notes(), ["skipped archived objects: b.csv"]);
         let problems = ProblemTracker::default();
-        files.report_objects(&problems);
+        files.report_problems(&problems);
         assert!(problems.list()[0].to_string().contains("b.csv"));
 
         source.mock.state().archived.clear();
@@ -109,7 +109,7 @@ fn a_restored_object_is_read_once_and_may_be_archived_again() {
         source.archive("b");
         assert_eq!(scan(&mut files, 2), "");
         assert_eq!(files.skipped_files(), 0);
-        files.report_objects(&problems);
+        files.report_problems(&problems);
         assert!(problems.list().is_empty());
     }
 }
@@ -135,7 +135,7 @@ fn an_object_that_is_read_under_two_names_is_a_problem_once_one_is_gone() {
     for (deleted, count) in [("in/b.csv", 0), ("in/a.csv", 1)] {
         source.mock.state().objects.remove(deleted);
         scan(&mut files, 5);
-        files.report_objects(&problems);
+        files.report_problems(&problems);
         assert_eq!(problems.list().len(), count);
     }
     assert!(problems.list()[0].to_string().contains("a.csv seems to have been renamed to d.csv"));
@@ -149,4 +149,36 @@ async fn a_local_run_waits_for_a_server_that_is_busy_at_its_start() {
     let local = LocalRun::open(&source.job("fail"), 0).unwrap();
     assert!(local.run_until(std::future::pending()).await.unwrap());
     assert_eq!(source.read_output(), "abc");
+}
+
+#[test]
+fn only_the_committed_version_of_an_object_is_archived_and_failures_are_reported() {
+    let source = MockedSource::new("STANDARD");
+    let changes = [("source.cleanup", "archive".into()), ("source.archive_path", "s3://b/old".into())];
+    let mut job = Job::from_toml_str(&edit(source.job("fail").as_toml(), &changes).unwrap()).unwrap();
+    job.source.finite = true;
+    let mut files = FileEnumerator::new(&job, job.source.directory().unwrap());
+    assert_eq!(scan(&mut files, 1), "abc");
+
+    source.mock.put("in/b.csv", "x\nd\n");
+    source.mock.fail("DELETE /b/in/c.csv", 2, 403, "AccessDenied");
+    let disk = crate::storage::Disk::VOLATILE;
+    let round = files.save(disk, "index").unwrap().cleanup.unwrap().number;
+    files.clean(round, disk).unwrap();
+
+    let objects = source.mock.state().objects.clone();
+    assert_eq!(
+        ["in/a.csv", "in/b.csv", "in/c.csv"].map(|key| objects.contains_key(key)),
+        [false, true, true]
+    );
+    assert!(objects.iter().any(|(key, content)| key.starts_with("old/") && content[..] == b"x\na\n"[..]));
+    assert_ne!(source.mock.find_header("DELETE /b/in/a.csv", "if-match"), "");
+    assert_eq!(scan(&mut files, 2), "d");
+
+    // The mock ignores the condition of a deletion.
+    let problems = ProblemTracker::default();
+    files.report_problems(&problems);
+    assert!(
+        problems.list().iter().map(|problem| &problem.kind).eq(["cleanup_failed", "cleanup_unconditional"])
+    );
 }

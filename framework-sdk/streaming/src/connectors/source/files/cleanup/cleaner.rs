@@ -1,0 +1,423 @@
+//! The source cleaner: selects the files of each round, removes them once it is committed, and recovers from a crash.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::mem::take;
+use std::path::PathBuf;
+use std::time::{Duration, Instant, SystemTime};
+
+use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
+
+use super::RemovalOutcome;
+use super::local::{HeldFiles, LocalRemover};
+use super::marker::{CleanupMarker, name_round};
+use super::objects::{ignores_conditions, remove_objects};
+use crate::connectors::source::error::SourceError;
+use crate::connectors::source::files::index::FileIndex;
+use crate::connectors::source::files::listing::{Listing, unix_ns};
+use crate::connectors::source::format::classify;
+use crate::language::job::{Directory, Job, Source, SourceCleanup};
+use crate::storage::Disk;
+use crate::storage::file_index::{CleanupRound, FileStamp, TrackedFile};
+use crate::storage::problems::{ProblemKind, ProblemTracker};
+
+/// More than a batch reads, so that the removal keeps up.
+const MAX_FILES_PER_ROUND: usize = 4096;
+/// In S3, the files of a step are removed concurrently.
+const FILES_PER_STEP: usize = 16;
+/// No further step starts after this time, until the engine has had its turn.
+const MAX_TURN_TIME: Duration = Duration::from_millis(500);
+/// The longest time between two searches for files that are due. It also paces retries.
+const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+/// A file's date may come from a wrong clock, so it counts only once the driver has seen no change for this time.
+const MIN_OBSERVED_TIME: Duration = Duration::from_mins(15);
+
+const CLEANUP_FAILED: ProblemKind = ProblemKind("cleanup_failed");
+const CLEANUP_UNCONDITIONAL: ProblemKind = ProblemKind("cleanup_unconditional");
+const WRITTEN_AFTER_CLEANUP: ProblemKind = ProblemKind("written_after_cleanup");
+
+/// Removes the committed files of one source. It does nothing for a job that has never had `source.cleanup`.
+pub(in super::super) struct SourceCleaner {
+    job: String,
+    source: Source,
+    dir: Directory,
+    /// The job's sink and checkpoint directories.
+    outputs: [PathBuf; 2],
+    is_recovered: bool,
+    /// The files that an earlier driver had begun to remove, until the first listing.
+    inherited: Vec<String>,
+    /// The round of the marker, when this driver last read or wrote it.
+    marked_round: Option<u64>,
+    /// Since when each completely read file has had its ID, size and date.
+    unchanged_since: BTreeMap<(u64, u64, u64), Instant>,
+    next_survey_at: Option<Instant>,
+    /// The files that wait for a round.
+    due: VecDeque<(String, FileStamp)>,
+    /// The rest of the current round, with the entries that were committed with it.
+    round_files: Vec<(String, TrackedFile)>,
+    failed: BTreeSet<String>,
+    last_error: String,
+    claim_error: Option<io::Error>,
+    held: HeldFiles,
+    /// A file that has grown after its removal, until that is reported.
+    grown: Option<String>,
+    /// The server deletes objects whatever their ETag, and that is not reported yet.
+    is_unconditional: bool,
+}
+
+impl SourceCleaner {
+    pub(in super::super) fn new(job: &Job, dir: &Directory) -> Self {
+        Self {
+            job: job.name.clone(),
+            source: job.source.clone(),
+            dir: dir.clone(),
+            outputs: [job.sink.path.clone(), job.checkpoint.path.clone()],
+            is_recovered: false,
+            inherited: Vec::new(),
+            marked_round: None,
+            unchanged_since: BTreeMap::new(),
+            next_survey_at: None,
+            due: VecDeque::new(),
+            round_files: Vec::new(),
+            failed: BTreeSet::new(),
+            last_error: String::new(),
+            claim_error: None,
+            held: HeldFiles::default(),
+            grown: None,
+            is_unconditional: false,
+        }
+    }
+
+    /// Takes over from the previous driver, before the first listing.
+    ///
+    /// # Errors
+    /// If files were removed after `index` was stored, as with a backup or a savepoint.
+    pub(in super::super) fn recover(&mut self, index: &mut FileIndex) -> Result<(), SourceError> {
+        if self.is_recovered || (self.dir.cleanup.is_none() && index.cleanup.is_none()) {
+            return Ok(());
+        }
+
+        let path = CleanupMarker::path(&self.dir).display().to_string();
+        let marker = CleanupMarker::read(&self.dir).map_err(SourceError::io(&path))?;
+        self.settle_claims();
+
+        let is_new_job = index.is_empty() && index.cleanup.is_none();
+        let round = index.cleanup.get_or_insert_default();
+        if let Some(marker) = marker {
+            if marker.round > round.number && !is_new_job {
+                let detail = format!(
+                    "job {} has removed input since the backup or savepoint that this job resumes from; put back the \
+                     files that were archived after {}, or accept their loss, and then delete {path}",
+                    marker.job,
+                    name_round(&marker.job, round.number)
+                );
+                return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
+            }
+
+            if marker
+                == CleanupMarker::new(&marker.job, round.number, &self.dir).map_err(SourceError::io(&path))?
+            {
+                self.inherited.clone_from(&round.files);
+            }
+            round.number = round.number.max(marker.round);
+            self.marked_round = Some(marker.round);
+        }
+
+        index.needs_commit |= !take(&mut round.files).is_empty();
+        self.is_recovered = true;
+        Ok(())
+    }
+
+    /// Forgets the files that the previous driver has removed. Otherwise a new file could be taken for one of them.
+    pub(in super::super) fn forget_inherited(
+        &mut self,
+        index: &mut FileIndex,
+        listing: &Listing,
+    ) -> Result<(), SourceError> {
+        if self.inherited.is_empty() {
+            return Ok(());
+        }
+
+        // A file may have been renamed, rotated or compressed instead.
+        let is_known = |name: &str, id: u64| index.get(name).is_some_and(|entry| entry.stamp.id == id);
+        let unknown = || listing.files.iter().filter(|(name, stamp)| !is_known(name, stamp.id));
+        let ids: BTreeSet<u64> = unknown().map(|(_, stamp)| stamp.id).collect();
+        let mut by_stem = BTreeMap::<&str, Vec<&String>>::new();
+        for (name, _) in unknown() {
+            by_stem.entry(classify(name).unrotated).or_default().push(name);
+        }
+
+        let mut removed = take(&mut self.inherited);
+        removed.retain(|name| {
+            let Some(TrackedFile { stamp: old, done: true, .. }) = index.get(name) else { return false };
+            // An object that is uploaded again has its old ID.
+            let is_same =
+                |now: FileStamp| now.id == old.id && (self.dir.bucket.is_none() || now.is_like(old));
+            let mut relatives = by_stem.get(classify(name).unrotated).into_iter().flatten();
+            let may_have_moved = ids.contains(&old.id) || relatives.any(|other| *other != name);
+            !listing.stamp(name).is_some_and(is_same) && !may_have_moved
+        });
+        self.forget(index, &removed, Disk::DURABLE)
+    }
+
+    /// Puts the next round into the index after a scan, if files are due. A finite job removes its files once it
+    /// `is_exhausted`. Returns whether it must not end yet.
+    pub(in super::super) fn select(
+        &mut self,
+        index: &mut FileIndex,
+        is_exhausted: bool,
+        now: SystemTime,
+    ) -> bool {
+        let Some(delay) = self.dir.cleanup.as_ref().map(|cleanup| cleanup.delay) else { return false };
+        let finite = self.source.finite;
+        if self.has_round() || (finite && !is_exhausted) {
+            return finite;
+        }
+
+        let instant = Instant::now();
+        let now = to_agreed_time(now);
+        if self.due.is_empty() && (finite || self.next_survey_at.is_none_or(|at| at <= instant)) {
+            self.survey(index, if finite { Duration::ZERO } else { delay }, instant, now);
+        }
+
+        while self.round_files.len() < MAX_FILES_PER_ROUND
+            && let Some((name, stamp)) = self.due.pop_front()
+        {
+            if let Some(entry) = index.get(&name).filter(|entry| entry.done && entry.stamp == stamp) {
+                self.round_files.push((name, entry));
+            }
+        }
+        if self.has_round() {
+            let last = index.cleanup.as_ref().map_or(0, |round| round.number);
+            self.store_round(index, since_unix_epoch(now).as_secs().max(last.saturating_add(1)));
+        }
+
+        let is_unverified = |entry: &TrackedFile| entry.stamp.provisional && !entry.is_copy;
+        finite && (self.has_round() || index.present().any(|(_, entry)| is_unverified(entry)))
+    }
+
+    /// Finds the files that are due.
+    fn survey(&mut self, index: &FileIndex, delay: Duration, instant: Instant, now: SystemTime) {
+        self.settle_claims();
+        self.grown = self.grown.take().or_else(|| self.held.take_grown(instant));
+        self.failed.retain(|name| index.get(name).is_some());
+
+        let earlier = take(&mut self.unchanged_since);
+        for (name, entry) in index.present() {
+            let stamp = entry.stamp;
+            let is_read = if entry.is_copy {
+                index.get(classify(name).uncompressed).is_some_and(|original| original.done)
+            } else {
+                entry.done && !stamp.provisional
+            };
+            if !is_read || (self.source.finite && self.failed.contains(name)) {
+                continue;
+            }
+
+            let version = (stamp.id, stamp.size, stamp.changed_ns);
+            let since = earlier.get(&version).copied().unwrap_or(instant);
+            self.unchanged_since.insert(version, since);
+
+            let age = Duration::from_nanos(unix_ns(now).saturating_sub(stamp.changed_ns));
+            // Without its original, a copy would be read as a new file. So it is removed first.
+            if is_due(delay, instant - since, age) && index.list_copies(name).next().is_none() {
+                self.due.push_back((name.to_owned(), stamp));
+            }
+        }
+
+        self.next_survey_at = Some(instant + MAX_SURVEY_INTERVAL.min(delay));
+    }
+
+    pub(in super::super) fn has_round(&self) -> bool {
+        !self.round_files.is_empty()
+    }
+
+    /// Removes files of the current round, if that is the `committed` one.
+    ///
+    /// # Errors
+    /// If the removals cannot be made durable. Any other failure is a problem, and is retried in a later round.
+    pub(in super::super) fn run(
+        &mut self,
+        index: &mut FileIndex,
+        committed: u64,
+        disk: Disk,
+    ) -> Result<(), SourceError> {
+        if !self.has_round() || index.cleanup.as_ref().is_none_or(|round| round.number != committed) {
+            return Ok(());
+        }
+
+        let started = Instant::now();
+        self.round_files.retain(|(name, entry)| {
+            index.get(name) == Some(*entry) && index.list_copies(name).next().is_none()
+        });
+        if let Err(error) = self.begin_round(committed, disk) {
+            self.failed.extend(self.due.drain(..).map(|(name, _)| name));
+            for (name, _) in take(&mut self.round_files) {
+                self.record_failure(name, &error);
+            }
+        }
+
+        let mut removed = Vec::new();
+        while self.has_round() {
+            let step = self.round_files.split_off(self.round_files.len().saturating_sub(FILES_PER_STEP));
+            let outcomes = self.remove(index, &step, committed, disk);
+            for ((name, _), outcome) in step.into_iter().zip(outcomes) {
+                match outcome {
+                    Ok(RemovalOutcome::Removed) => removed.push(name),
+                    Ok(RemovalOutcome::Changed) => {}
+                    Err(error) => self.record_failure(name, &error),
+                }
+            }
+            if started.elapsed() >= MAX_TURN_TIME {
+                break;
+            }
+        }
+
+        self.store_round(index, committed);
+        self.forget(index, &removed, disk)
+    }
+
+    /// Checks the archive and writes the marker, unless an earlier turn of the round has.
+    fn begin_round(&mut self, round: u64, disk: Disk) -> io::Result<()> {
+        if self.marked_round == Some(round) {
+            return Ok(());
+        }
+        self.check_archive()?;
+
+        match (CleanupMarker::read(&self.dir)?, &self.dir.bucket) {
+            (Some(marker), _) if marker.job != self.job && Some(marker.round) != self.marked_round => {
+                let other = marker.job;
+                return Err(io::Error::other(format!(
+                    "job {other} removes files too, so both jobs can miss input"
+                )));
+            }
+            (Some(marker), _) if marker.round > round => {
+                return Err(io::Error::other("another driver has begun a later round"));
+            }
+            (None, Some(bucket)) => self.is_unconditional = ignores_conditions(bucket.client(), &self.dir)?,
+            _ => {}
+        }
+
+        CleanupMarker::new(&self.job, round, &self.dir)?.write(&self.dir, disk)?;
+        self.marked_round = Some(round);
+        Ok(())
+    }
+
+    /// Finds the overlaps that the job file does not show.
+    fn check_archive(&self) -> io::Result<()> {
+        let Some(archive) = self.dir.archive_path() else { return Ok(()) };
+        if self.dir.bucket.is_none() && !archive.is_dir() {
+            return Err(io::Error::other(format!("the directory {} does not exist", archive.display())));
+        }
+
+        let resolve = |path: PathBuf| path.canonicalize().unwrap_or(path);
+        let archive = resolve(archive.to_owned());
+        let is_output = self.outputs.iter().any(|output| archive.starts_with(resolve(output.clone())));
+        if is_output || SourceCleanup::overlaps(&resolve(self.dir.path.clone()), &archive) {
+            return Err(io::Error::other(
+                "`source.archive_path` overlaps the source, the sink or the checkpoint",
+            ));
+        }
+        Ok(())
+    }
+
+    fn remove(
+        &mut self,
+        index: &FileIndex,
+        files: &[(String, TrackedFile)],
+        round: u64,
+        disk: Disk,
+    ) -> Vec<io::Result<RemovalOutcome>> {
+        if let Some(bucket) = &self.dir.bucket {
+            let archive = self.dir.archive_path().map(|path| path.join(name_round(&self.job, round)));
+            return remove_objects(bucket.client(), &self.dir.path, files, archive.as_deref());
+        }
+
+        let remover = LocalRemover { job: &self.job, source: &self.source, dir: &self.dir, disk };
+        let mut outcomes = Vec::new();
+        for (name, entry) in files {
+            let mut copies = ["gz", "zst", "zstd"].into_iter().map(|extension| format!("{name}.{extension}"));
+            if copies.any(|copy| index.get(&copy).is_none() && self.dir.path.join(copy).exists()) {
+                outcomes.push(Err(io::Error::other("it is being compressed")));
+            } else {
+                outcomes.push(remover.remove(name, *entry, round, &mut self.held));
+            }
+        }
+        outcomes
+    }
+
+    fn forget(&mut self, index: &mut FileIndex, removed: &[String], disk: Disk) -> Result<(), SourceError> {
+        if self.dir.bucket.is_none() {
+            let remover = LocalRemover { job: &self.job, source: &self.source, dir: &self.dir, disk };
+            remover.sync(removed).map_err(SourceError::io("the source directory"))?;
+        }
+
+        for name in removed {
+            index.remove(name);
+            self.failed.remove(name);
+        }
+        Ok(())
+    }
+
+    fn settle_claims(&mut self) {
+        if self.dir.bucket.is_none() {
+            let remover =
+                LocalRemover { job: &self.job, source: &self.source, dir: &self.dir, disk: Disk::DURABLE };
+            self.claim_error = remover.settle_claims().err();
+        }
+    }
+
+    fn store_round(&self, index: &mut FileIndex, number: u64) {
+        let files = self.round_files.iter().map(|(name, _)| name.clone()).collect();
+        index.cleanup = Some(CleanupRound { number, files });
+        index.needs_commit = true;
+    }
+
+    fn record_failure(&mut self, name: String, error: &io::Error) {
+        self.last_error = format!("{name}: {error}");
+        self.failed.insert(name);
+        self.next_survey_at = Some(Instant::now() + MAX_SURVEY_INTERVAL);
+    }
+
+    pub(in super::super) fn report(&mut self, problems: &ProblemTracker) {
+        let failure = match (&self.claim_error, self.failed.len()) {
+            (Some(error), _) => Some(format!("failed to complete a removal: {error}")),
+            (None, 0) => None,
+            (None, count) => {
+                Some(format!("failed to remove {count} of the input files, last {}", self.last_error))
+            }
+        };
+        problems.set(CLEANUP_FAILED, failure.as_deref(), "correct that; a running job tries again");
+
+        if let Some(name) = self.grown.take() {
+            let message = format!("{name} was written to after its removal, and those records are not read");
+            let remedy =
+                "make the producer close its files, or raise `source.cleanup_delay` above its pauses";
+            problems.raise_until_dismissed(WRITTEN_AFTER_CLEANUP, &self.job, &message, remedy);
+        }
+        if take(&mut self.is_unconditional) {
+            let message =
+                "the server ignores `If-Match`, so an object that is replaced just as it is removed is lost";
+            let remedy = "give every object a new name, or turn `source.cleanup` off";
+            problems.raise_until_dismissed(CLEANUP_UNCONDITIONAL, &self.job, message, remedy);
+        }
+    }
+}
+
+/// Returns whether a file is old enough. Its `age` by its date lets a long delay pass although drivers restart.
+fn is_due(delay: Duration, observed: Duration, age: Duration) -> bool {
+    observed >= delay || (observed >= MIN_OBSERVED_TIME && age >= delay)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_date_alone_neither_removes_nor_keeps_a_file() {
+        let check = |(observed, age)| {
+            is_due(Duration::from_mins(60), Duration::from_mins(observed), Duration::from_mins(age))
+        };
+        assert_eq!([(1, 999), (15, 59), (15, 60), (60, 0)].map(check), [false, false, true, true]);
+    }
+}

@@ -1,0 +1,303 @@
+//! Removal of committed local files.
+//!
+//! No system call deletes a file only if it is a certain one. So a file is first renamed into a *claim*, a directory
+//! that is used once, and verified there. If a producer was faster, the file is put back. A claim's name says which
+//! file was meant, so any driver can complete it: `ROUND_ID-SIZE-MTIME_UUID/relative/path`.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir};
+use uuid::Uuid;
+
+use super::RemovalOutcome;
+use super::marker::{locate_work_dir, name_round};
+use crate::connectors::source::files::listing::{is_dangling, is_hidden};
+use crate::connectors::source::files::open_file::{OpenFile, is_sealed};
+use crate::connectors::source::scan::ScanLimits;
+use crate::language::job::{Directory, Source};
+use crate::storage::Disk;
+use crate::storage::file_index::{FileStamp, TrackedFile};
+
+/// Bounds of the removed files that stay open, and so keep their disk space.
+const MAX_HELD_FILES: usize = 16;
+const MAX_HELD_BYTES: u64 = 256 << 20;
+const MAX_HELD_TIME: Duration = Duration::from_hours(24);
+
+pub(super) struct LocalRemover<'a> {
+    pub(super) job: &'a str,
+    pub(super) source: &'a Source,
+    pub(super) dir: &'a Directory,
+    pub(super) disk: Disk,
+}
+
+impl LocalRemover<'_> {
+    pub(super) fn remove(
+        &self,
+        name: &str,
+        entry: TrackedFile,
+        round: u64,
+        held: &mut HeldFiles,
+    ) -> io::Result<RemovalOutcome> {
+        let path = self.dir.path.join(name);
+        // Opening makes an NFS client ask the server for the metadata.
+        let file = match File::open(&path) {
+            Err(error) if is_dangling(&error) => return Ok(RemovalOutcome::Changed),
+            file => file?,
+        };
+        let metadata = file.metadata()?;
+        if !entry.stamp.is_like(FileStamp::new(&metadata, UNIX_EPOCH)) {
+            return Ok(RemovalOutcome::Changed);
+        }
+        self.ensure_removable(name, entry)?;
+
+        let version = describe_version(&metadata);
+        let claim = locate_work_dir(self.dir).join(format!("{round}_{version}_{}", Uuid::new_v4()));
+        let claimed = claim.join(name);
+        fs::create_dir_all(parent_dir(&claimed))?;
+        let outcome = fs::rename(&path, &claimed).and_then(|()| self.settle(&claimed, name, round, &version));
+        prune(&claim);
+
+        if matches!(outcome, Ok(RemovalOutcome::Removed)) && !is_sealed(self.dir, name) {
+            held.add(HeldFile { name: name.to_owned(), file, size: metadata.len(), since: Instant::now() });
+        }
+        outcome
+    }
+
+    fn ensure_removable(&self, name: &str, entry: TrackedFile) -> io::Result<()> {
+        if self.dir.path.join(name).canonicalize()? != self.dir.path.canonicalize()?.join(name) {
+            return Err(io::Error::other("its path has a symbolic link"));
+        }
+        if is_sealed(self.dir, name) {
+            return Ok(());
+        }
+
+        let rest = OpenFile::open(self.source, name, true)
+            .and_then(|mut file| file.read_records(entry.offset, ScanLimits { records: 1, bytes: 1 }));
+        // The error may quote the file, which a problem must not.
+        if !rest.is_ok_and(|rest| rest.ends.is_empty()) {
+            return Err(io::Error::other(
+                "its end is unread; it lacks a line ending, a closing quote or a header",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Completes the claims that a crash or an error has left.
+    pub(super) fn settle_claims(&self) -> io::Result<()> {
+        let claims = match fs::read_dir(locate_work_dir(self.dir)) {
+            Err(error) if is_dangling(&error) => return Ok(()),
+            claims => claims?,
+        };
+
+        let mut result = Ok(());
+        for claim in claims {
+            let claim = claim?;
+            let label = claim.file_name().to_string_lossy().into_owned();
+            let parts: Vec<&str> = label.split('_').collect();
+            let [round, version, _] = parts[..] else { continue };
+            let Ok(round) = round.parse::<u64>() else { continue };
+
+            if claim.file_type()?.is_dir() {
+                if let Some(name) = find_claimed(&claim.path())? {
+                    result =
+                        result.and(self.settle(&claim.path().join(&name), &name, round, version).map(drop));
+                }
+                prune(&claim.path());
+            }
+        }
+        result
+    }
+
+    /// Removes a claimed file if it has the expected `version`, and otherwise puts it back.
+    fn settle(&self, claimed: &Path, name: &str, round: u64, version: &str) -> io::Result<RemovalOutcome> {
+        let outcome = self.dispose(claimed, name, round, version);
+        if !matches!(outcome, Ok(RemovalOutcome::Removed)) {
+            self.put_back(claimed, name).map_err(|error| {
+                io::Error::other(format!(
+                    "{} may have unread records, and cannot be put back: {error}",
+                    claimed.display()
+                ))
+            })?;
+        }
+        outcome
+    }
+
+    fn dispose(&self, claimed: &Path, name: &str, round: u64, version: &str) -> io::Result<RemovalOutcome> {
+        let is_expected =
+            || fs::symlink_metadata(claimed).map(|file| file.is_file() && describe_version(&file) == version);
+        if self.dir.cleanup.is_none() || !is_expected()? {
+            return Ok(RemovalOutcome::Changed);
+        }
+
+        if let Some(archive) = self.dir.archive_path() {
+            let target = self.prepare_target(archive, &format!("{}/{name}", name_round(self.job, round)))?;
+            match fs::rename(claimed, &target) {
+                Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_durably(claimed, &target)?,
+                renamed => return renamed.map(|()| RemovalOutcome::Removed),
+            }
+            if !is_expected()? {
+                return fs::remove_file(target).map(|()| RemovalOutcome::Changed);
+            }
+        }
+        fs::remove_file(claimed).map(|()| RemovalOutcome::Removed)
+    }
+
+    /// Creates the directories of a path in the archive, but not the archive, which may be a mount point.
+    fn prepare_target(&self, archive: &Path, relative: &str) -> io::Result<PathBuf> {
+        let mut target = archive.canonicalize()?;
+        for name in relative.split('/') {
+            self.disk.create_dir(&target).map_err(io::Error::other)?;
+            target.push(name);
+        }
+
+        if target.try_exists()? {
+            return Err(io::Error::new(ErrorKind::AlreadyExists, format!("{} exists", target.display())));
+        }
+        Ok(target)
+    }
+
+    fn put_back(&self, claimed: &Path, name: &str) -> io::Result<()> {
+        let path = self.dir.path.join(name);
+        let find_inode = |path: &Path| fs::symlink_metadata(path).ok().map(|file| file.ino());
+        fs::create_dir_all(parent_dir(&path))?;
+        match self.disk.link_new(claimed, &path) {
+            // Another driver, or an earlier attempt, was faster.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(_) if find_inode(claimed).is_some_and(|inode| find_inode(&path) == Some(inode)) => {}
+            linked => linked?,
+        }
+
+        self.disk.sync_dir(parent_dir(&path)).map_err(io::Error::other)?;
+        match fs::remove_file(claimed) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Makes the removal of these files durable. One that returned after it was forgotten would be read again.
+    pub(super) fn sync(&self, names: &[String]) -> io::Result<()> {
+        let parents: BTreeSet<&Path> = names.iter().filter_map(|name| Path::new(name).parent()).collect();
+        for parent in parents {
+            let parent = self.dir.path.join(parent);
+            let existing = parent.ancestors().find(|dir| dir.exists()).unwrap_or(&parent);
+            self.disk.sync_dir(existing).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// Unlike a stamp, it survives a rename.
+fn describe_version(file: &Metadata) -> String {
+    format!("{}-{}-{}.{}", FileStamp::new(file, UNIX_EPOCH).id, file.len(), file.mtime(), file.mtime_nsec())
+}
+
+fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+    let mut original = File::open(from)?;
+    AtomicWrite::new(to)
+        .temp_path(to.with_file_name(format!(".{}", Uuid::new_v4())))
+        .existing_temp(ExistingTemp::Reject)
+        .mode(original.metadata()?.mode() & 0o666)
+        .write_with(|copy| io::copy(&mut original, copy).map(drop))
+        .map(drop)
+}
+
+/// Returns the relative path of the file in a claim, if it has one.
+fn find_claimed(dir: &Path) -> io::Result<Option<String>> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if entry.file_type()?.is_dir() {
+            return Ok(find_claimed(&entry.path())?.map(|rest| format!("{name}/{rest}")));
+        }
+        // NFS gives a hidden name to a deleted file that is still open.
+        if !is_hidden(&name) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+/// Deletes the directories of a claim, unless they have a file.
+fn prune(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            prune(&entry.path());
+        }
+    }
+    drop(fs::remove_dir(dir));
+}
+
+struct HeldFile {
+    name: String,
+    file: File,
+    size: u64,
+    since: Instant,
+}
+
+/// The last removed files, which stay open to show whether a producer still writes to them.
+#[derive(Default)]
+pub(super) struct HeldFiles(VecDeque<HeldFile>);
+
+impl HeldFiles {
+    fn add(&mut self, file: HeldFile) {
+        if file.size <= MAX_HELD_BYTES {
+            self.0.push_back(file);
+        }
+        while self.0.len() > MAX_HELD_FILES
+            || self.0.iter().map(|held| held.size).sum::<u64>() > MAX_HELD_BYTES
+        {
+            self.0.pop_front();
+        }
+    }
+
+    /// Closes a file that has grown since its removal, and returns its former name.
+    pub(super) fn take_grown(&mut self, now: Instant) -> Option<String> {
+        self.0.retain(|held| now < held.since + MAX_HELD_TIME);
+        let grown =
+            self.0.iter().position(|held| held.file.metadata().is_ok_and(|file| file.len() > held.size))?;
+        self.0.remove(grown).map(|held| held.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::language::job::Job;
+
+    #[test]
+    fn an_abandoned_claim_is_removed_only_if_it_has_the_intended_file() {
+        let root = tempfile::tempdir().unwrap();
+        let text = "name = 'a'\nsink.kind = 'stdout'\n\
+                    source = { kind = 'files', path = 'in', cleanup = 'delete', columns = [{ name = 'x' }] }";
+        let job = Job::from_toml_str(text).unwrap().with_base(root.path()).unwrap();
+        let dir = job.source.directory().unwrap();
+        for (name, content) in [("same", "1"), ("k=1/grown", "12"), ("taken", "13")] {
+            let file = root.path().join("file");
+            fs::write(&file, "1").unwrap();
+            let version = describe_version(&file.metadata().unwrap());
+            if content != "1" {
+                fs::write(&file, content).unwrap();
+            }
+
+            let claimed = locate_work_dir(dir).join(format!("1_{version}_0/{name}"));
+            fs::create_dir_all(parent_dir(&claimed)).unwrap();
+            fs::rename(file, claimed).unwrap();
+        }
+        fs::write(dir.path.join("taken"), "new").unwrap();
+
+        let remover = LocalRemover { job: "a", source: &job.source, dir, disk: Disk::VOLATILE };
+        let read = |name: &str| fs::read_to_string(dir.path.join(name)).unwrap_or_default();
+        assert!(remover.settle_claims().unwrap_err().to_string().contains("cannot be put back"));
+        assert_eq!(["same", "k=1/grown", "taken"].map(read), ["", "12", "new"]);
+
+        fs::remove_file(dir.path.join("taken")).unwrap();
+        remover.settle_claims().unwrap();
+        assert_eq!(read("taken"), "13");
+        assert_eq!(fs::read_dir(locate_work_dir(dir)).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,33 @@
+//! Source cleanup: archives or deletes the files whose records are all committed.
+//!
+//! ```text
+//! select ─▶ commit the round ─▶ write the marker ─▶ remove each file ─▶ commit the index without them
+//! ```
+//!
+//! A *round* is a list of files in the file index. It is committed together with their entries, so even a deposed
+//! driver removes only what is committed. A removed file is forgotten, so whatever takes its name is new input.
+//!
+//! ```text
+//! cleaner.rs  selects the rounds, runs and recovers them, and reports problems
+//! marker.rs   the last round, as stored in the source
+//! local.rs    removes a local file
+//! objects.rs  removes an object
+//! ```
+
+mod cleaner;
+mod local;
+mod marker;
+mod objects;
+
+pub(super) use cleaner::SourceCleaner;
+
+/// The directory in the source that has the marker, and the files that are being removed.
+const WORK_DIR: &str = ".tepui-cleanup";
+
+/// The result of a removal without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RemovalOutcome {
+    Removed,
+    /// The file is missing, or is no longer the committed one. The next listing judges it.
+    Changed,
+}

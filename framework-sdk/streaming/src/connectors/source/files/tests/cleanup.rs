@@ -1,0 +1,218 @@
+//! Source cleanup: what is removed and when, with crashes, deposed drivers and restores.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::storage::problems::ProblemTracker;
+
+const DELETE: &str = "cleanup = 'delete'\ncleanup_delay = '0s'";
+const ARCHIVE: &str =
+    "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\nrecursive = true";
+
+impl Watched {
+    fn with_cleanup(keys: &'static str) -> Self {
+        Self { elapsed: Duration::from_secs(3600), ..Self::new(keys) }
+    }
+
+    fn committed_round(&self) -> u64 {
+        self.snapshot.as_ref().and_then(|index| index.cleanup.as_ref()).map_or(0, |round| round.number)
+    }
+
+    fn clean(&mut self) {
+        let round = self.committed_round();
+        if let Some(files) = &mut self.enumerator {
+            files.clean(round, Disk::VOLATILE).unwrap();
+        }
+    }
+
+    fn drain_and_clean(&mut self) -> Vec<String> {
+        let mut seen = self.drain(99);
+        while self.enumerator.as_ref().unwrap().has_cleanup() {
+            self.clean();
+            seen.extend(self.drain(99));
+        }
+        seen
+    }
+
+    fn problems(&mut self) -> String {
+        let problems = ProblemTracker::default();
+        self.enumerator.as_mut().unwrap().report_problems(&problems);
+        problems.list().iter().map(ToString::to_string).collect()
+    }
+}
+
+/// Returns the files below `dir`.
+fn list_files(dir: PathBuf) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(&dir) else { return vec![dir] };
+    entries.flat_map(|entry| list_files(entry.unwrap().path())).collect()
+}
+
+#[test]
+fn a_reused_name_is_new_input_even_after_a_crash_and_is_archived_again() {
+    let mut dir = Watched::with_cleanup(ARCHIVE);
+    fs::create_dir(dir.path("_done")).unwrap();
+    for crashes in [false, true, false] {
+        dir.write("sub/a.csv", "x\n1\n");
+        assert_eq!(dir.drain(9), ["1"]);
+        dir.clean();
+        assert!(!dir.path("sub/a.csv").exists());
+        if crashes {
+            dir.restart();
+        }
+    }
+
+    assert_eq!(dir.drain_and_clean(), NONE);
+    assert_eq!(list_files(dir.path("_done")).iter().filter(|file| file.ends_with("sub/a.csv")).count(), 3);
+}
+
+#[test]
+fn a_file_stays_until_its_delay_has_passed_and_its_round_is_committed() {
+    let mut dir = Watched::with_cleanup("cleanup = 'delete'");
+    dir.write("a.csv", "x\n1\n");
+    assert_eq!(dir.drain_and_clean(), ["1"]);
+
+    let committed = dir.snapshot.clone();
+    dir.keys = DELETE;
+    dir.restart();
+    dir.scan(9).unwrap();
+    dir.snapshot = committed;
+    dir.clean();
+    assert!(dir.path("a.csv").exists());
+}
+
+#[test]
+fn a_deposed_driver_removes_nothing_that_has_changed() {
+    let mut dir = Watched::with_cleanup(DELETE);
+    dir.write("a.csv", "x\n1\n");
+    dir.write("b.csv", "x\n2\n");
+    assert_eq!(dir.drain(9), ["1", "2"]);
+    let mut deposed = dir.enumerator.take().unwrap();
+
+    dir.append("a.csv", b"3\n");
+    dir.write("_b", "x\n4\n");
+    dir.rename("_b", "b.csv");
+    deposed.clean(dir.committed_round(), Disk::VOLATILE).unwrap();
+    assert_eq!(dir.drain_and_clean(), ["3", "4"]);
+}
+
+#[test]
+fn a_compressed_copy_is_removed_and_not_read() {
+    let mut dir = Watched::with_cleanup(DELETE);
+    dir.write("a.csv", "x\n1\n");
+    dir.write("a.csv.gz", "x\n1\n");
+    assert_eq!(dir.drain_and_clean(), ["1"]);
+    assert!(!dir.path("a.csv").exists() && !dir.path("a.csv.gz").exists());
+}
+
+#[test]
+fn a_file_that_cannot_be_removed_stays_and_is_reported() {
+    for (keys, text, reason) in
+        [(DELETE, "x\n1\n2", "its end is unread"), (ARCHIVE, "x\n1\n", "_done does not exist")]
+    {
+        let mut dir = Watched::with_cleanup(keys);
+        dir.write("a.csv", text);
+        assert_eq!(dir.drain_and_clean(), ["1"]);
+
+        let problems = dir.problems();
+        assert!(problems.starts_with("cleanup_failed") && problems.contains(reason), "{problems}");
+        assert!(dir.path("a.csv").exists());
+    }
+}
+
+#[test]
+fn a_write_after_the_removal_is_reported() {
+    let mut dir = Watched::with_cleanup(DELETE);
+    let mut file = fs::File::create(dir.path("a.csv")).unwrap();
+    file.write_all(b"x\n1\n").unwrap();
+    assert_eq!(dir.drain_and_clean(), ["1"]);
+
+    file.write_all(b"2\n").unwrap();
+    assert_eq!(dir.drain(9), NONE);
+    assert!(dir.problems().starts_with("written_after_cleanup"));
+}
+
+#[test]
+fn an_older_state_stops_the_job_and_the_advice_works() {
+    let mut dir = Watched::with_cleanup(ARCHIVE);
+    fs::create_dir(dir.path("_done")).unwrap();
+    dir.write("a.csv", "x\n1\n2\n");
+    dir.scan(1).unwrap();
+    let backup = (dir.snapshot.clone(), dir.position.clone());
+    dir.write("b.csv", "x\n3\n");
+    assert_eq!(dir.drain_and_clean(), ["2", "3"]);
+
+    (dir.snapshot, dir.position) = backup;
+    dir.restart();
+    let error = dir.lasting_error();
+    for file in list_files(dir.path("_done")) {
+        fs::copy(&file, dir.path("").join(file.file_name().unwrap())).unwrap();
+    }
+    fs::remove_file(error.split_once("then delete ").unwrap().1).unwrap();
+    assert_eq!(dir.drain(9), ["2", "3"]);
+}
+
+#[test]
+fn harmful_settings_are_refused() {
+    for (keys, expected) in [
+        ("path = '/in', cleanup = 'archive'", "archive_path: missing"),
+        ("path = '/in', cleanup = 'delete', archive_path = '/a'", "archive_path: needs"),
+        ("path = '/in', cleanup = 'archive', archive_path = '/in/a'", "overlaps"),
+        ("path = '/a/in', cleanup = 'archive', archive_path = '/a'", "overlaps"),
+        ("path = 's3://b/in', cleanup = 'archive', archive_path = 's3://c/a'", "source's bucket"),
+        ("path = '/in', cleanup = 'delete', ignore_table_log = true", "corrupt the table"),
+    ] {
+        let text = format!(
+            "name = 'a'\nsink.kind = 'stdout'\nsource = {{ kind = 'files', columns = [{{ name = 'x' }}], {keys} }}"
+        );
+        let error = Job::from_toml_str(&text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn every_record_is_read_and_archived_once_under_random_kills() {
+    for seed in 0..10 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut dir = Watched::with_cleanup(ARCHIVE);
+        fs::create_dir(dir.path("_done")).unwrap();
+        let (mut written, mut seen, mut deposed) = (Vec::new(), Vec::new(), None::<(FileEnumerator, u64)>);
+
+        for record in 100..200 {
+            match random.random_range(0..11) {
+                0..3 => {
+                    let name = format!("{}.csv", random.random_range(0..4));
+                    let header = if dir.path(&name).exists() { "" } else { "x\n" };
+                    dir.append(&name, format!("{header}{record}\n").as_bytes());
+                    written.push(record.to_string());
+                }
+                3..6 => seen.extend(texts(&dir.scan(3).unwrap())),
+                6..8 => dir.clean(),
+                8 => deposed = dir.enumerator.take().map(|files| (files, dir.committed_round())),
+                9 => {
+                    // The driver dies before the commit of its scan.
+                    let committed = (dir.snapshot.clone(), dir.position.clone());
+                    dir.scan(3).unwrap();
+                    (dir.snapshot, dir.position) = committed;
+                    dir.clean();
+                    dir.restart();
+                }
+                _ => {
+                    if let Some((mut files, round)) = deposed.take() {
+                        files.clean(round, Disk::VOLATILE).unwrap();
+                    }
+                }
+            }
+        }
+
+        seen.extend(dir.drain_and_clean());
+        seen.sort();
+        assert_eq!(seen, written, "seed {seed}");
+
+        let text: String =
+            list_files(dir.path("_done")).iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+        let mut archived: Vec<&str> = text.lines().filter(|line| *line != "x").collect();
+        archived.sort_unstable();
+        assert_eq!(archived, written, "seed {seed}");
+    }
+}
