@@ -73,7 +73,13 @@ pub(crate) enum Pending {
         agent: AgentId,
     },
     Launch(PendingLaunch),
+    /// The kill marker of a task whose launch is not committed yet.
     Kill,
+    /// The kill marker of a launched task, and the stream that has carried the kill, if the agent had one.
+    SentKill {
+        task: TaskKey,
+        connection: Option<ConnectionId>,
+    },
     /// The kill marker of a task that the queue evicts.
     Preemption {
         task: TaskKey,

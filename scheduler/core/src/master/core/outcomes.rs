@@ -71,6 +71,7 @@ impl Master {
             Pending::AgentDisconnect { agent } => self.on_agent_disconnected(&agent, outcome),
             Pending::Fleet(pending) => self.on_fleet_outcome(pending, outcome),
             Pending::Launch(launch) => self.on_launch_applied(launch, &outcome),
+            Pending::SentKill { task, connection } => self.on_kill_applied(&task, connection),
             Pending::Preemption { task } => self.on_preemption_applied(&task),
             Pending::Suppression { framework } => self.on_suppression_applied(&framework),
             Pending::Reports(batch) => self.on_reports_applied(batch),
@@ -98,7 +99,11 @@ impl Master {
             Pending::RouteClaims => self.route_claims.recheck_later(&self.cx),
             Pending::Preemption { task } => self.queue.on_preemption_failed(&self.cx, &mut self.out, task),
             // The allocator has already applied the suppression. The record is for display.
-            Pending::Tick | Pending::FeatureLevel | Pending::Kill | Pending::Suppression { .. } => {}
+            Pending::Tick
+            | Pending::FeatureLevel
+            | Pending::Kill
+            | Pending::SentKill { .. }
+            | Pending::Suppression { .. } => {}
             // The outcome is unknown, so the resources stay charged for the rest of this leadership.
             Pending::Launch(mut launch) if unknown => {
                 if let Some(request) = launch.request.take() {

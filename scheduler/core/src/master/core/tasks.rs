@@ -10,6 +10,7 @@ use tepui_proto::v1::{KillPolicy, TaskGroupInfo, TaskInfo, TaskState, task_statu
 
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::master::agents::registration::kill_event;
+use crate::master::input::ConnectionId;
 use crate::master::proposals::{PendingLaunch, PendingTask};
 use crate::master::queue::preemption::attribute_to_preemption;
 use crate::master::tasks::probes::{report_agent, report_closed_agents, report_unclaimed_volumes};
@@ -251,9 +252,26 @@ impl Master {
         let known = record.kill.as_ref().map(|marker| &marker.kill_policy);
         if known != Some(&kill_policy) && !record.state().is_terminal() {
             self.queue.track_kill(&self.cx, key);
-            self.propose(Operation::MarkKill(mark), Pending::Kill);
+            let connection = self.find_agent_stream(&record.agent_id());
+            self.propose(Operation::MarkKill(mark), Pending::SentKill { task: key.clone(), connection });
         }
         self.out.send_to_agent(&self.cx, &record.agent_id(), kill_event(key, kill_policy));
+    }
+
+    /// Repeats a kill if the agent has registered since. That registration may not have seen the marker.
+    pub(super) fn on_kill_applied(&mut self, key: &TaskKey, sent_on: Option<ConnectionId>) {
+        let Some(row) = self.cx.registry.tasks.get(key) else { return };
+        if row.state().is_terminal() || self.find_agent_stream(&row.agent) == sent_on {
+            return;
+        }
+
+        if let Some(marker) = row.decode().kill {
+            self.out.send_to_agent(&self.cx, &row.agent, kill_event(key, marker.kill_policy));
+        }
+    }
+
+    fn find_agent_stream(&self, id: &AgentId) -> Option<ConnectionId> {
+        self.cx.agents.get(id)?.registered()
     }
 
     /// Kills the tasks of a re-registered agent that were reported lost while a kill was pending.

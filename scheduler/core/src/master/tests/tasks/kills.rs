@@ -73,6 +73,20 @@ fn a_kill_for_a_disconnected_agent_is_sent_when_it_reregisters() {
 }
 
 #[test]
+fn a_kill_during_a_reregistration_is_sent_when_its_marker_is_committed() {
+    let (mut harness, mut agent, peer) = running();
+    harness.break_stream(agent.connection);
+    harness.hold();
+    harness.send_register(&mut agent);
+    harness.kill(&peer, "t");
+
+    harness.commit_first(1);
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::Registered]);
+    harness.commit();
+    assert_eq!(harness.agent_event_types(&agent), [AgentEventType::KillTask]);
+}
+
+#[test]
 fn a_kill_of_a_launch_that_never_arrived_ends_it_without_the_agent() {
     let mut harness = Harness::new();
     let (mut agent, peer) = launched(&mut harness);
