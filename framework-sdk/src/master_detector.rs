@@ -304,9 +304,13 @@ impl MasterDetector {
     /// Polls over pooled connections, because streams to all masters would add handshakes to every slow request.
     async fn poll_for_successor(&self, transport: &Transport, leader: &str) -> String {
         let mut interval = self.first_check_delay;
+        // Another client of this process may have found the successor already.
+        let mut is_due = self.list.find_last_leader().is_some_and(|last| last != leader);
         loop {
-            tokio::time::sleep(interval).await;
-            interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);
+            if !std::mem::take(&mut is_due) {
+                tokio::time::sleep(interval).await;
+                interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);
+            }
 
             // If the masters know the leader by another address, they would seem to name a successor.
             let learned = self.list.learned();

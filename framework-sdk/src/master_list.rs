@@ -79,6 +79,12 @@ impl MasterList {
         address.clone_into(&mut lock(&self.last_leader));
     }
 
+    /// Returns the master that has last served any of the clients, if it is a known member.
+    pub(crate) fn find_last_leader(&self) -> Option<String> {
+        let leader = lock(&self.last_leader).clone();
+        lock(&self.learned).contains(&leader).then_some(leader)
+    }
+
     pub(crate) fn put_leader_first(&self, masters: &mut [String]) {
         let leader = lock(&self.last_leader);
         masters.sort_by_key(|master| *master != *leader);

@@ -53,7 +53,10 @@ struct PoolState {
 impl MasterPool {
     pub(super) fn new(client: Client, generation: Option<u64>) -> Self {
         let straggler_permits = Arc::new(Semaphore::new(STRAGGLER_MIB as usize));
-        Self { client, generation, straggler_permits, state: Mutex::default() }
+        // A driver may be new because a master's host has lost power. The leader has just served the store's record.
+        let preferred = generation.and(client.caller().detector().leader()).unwrap_or_default();
+        let state = Mutex::new(PoolState { preferred, ..PoolState::default() });
+        Self { client, generation, straggler_permits, state }
     }
 
     pub(super) fn is_throttled(&self) -> bool {

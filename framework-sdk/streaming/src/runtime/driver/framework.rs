@@ -78,7 +78,7 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
 }
 
 /// Returns the agent of the previous driver, if that was replaced because its host was silent.
-fn silent_agent() -> Option<String> {
+pub(super) fn silent_agent() -> Option<String> {
     std::env::var(fencing::SILENT_AGENT).ok()
 }
 

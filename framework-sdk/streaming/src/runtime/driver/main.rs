@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select_ok};
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost, waits};
 use tepui_sdk::operator::Client;
@@ -142,8 +142,17 @@ async fn save_tail(tail: &TailBuffer, environment: &DriverEnvironment) -> anyhow
 /// Spares each client of this driver and its executors the wait for a first master that has lost power.
 async fn put_leader_first(masters: &mut [String]) -> anyhow::Result<()> {
     let transport = Transport::new()?;
-    let detector = MasterDetector::new(masters.to_vec());
-    if let Ok(Ok(leader)) = tokio::time::timeout(LEADER_LOOKUP_TIMEOUT, detector.locate(&transport)).await {
+    let mut detectors = vec![MasterDetector::new(masters.to_vec())];
+    // The silent host of the previous driver may be that of the first master, so the second is asked at once.
+    if framework::silent_agent().is_some() {
+        detectors.extend(masters.get(1).map(|second| MasterDetector::new([second.as_str()])));
+    }
+
+    let mut lookups = Vec::new();
+    for detector in &detectors {
+        lookups.push(Box::pin(detector.locate(&transport)));
+    }
+    if let Ok(Ok((leader, _))) = tokio::time::timeout(LEADER_LOOKUP_TIMEOUT, select_ok(lookups)).await {
         masters.sort_by_key(|master| *master != leader);
     }
     Ok(())
