@@ -39,7 +39,12 @@ pub(crate) struct RouteTable {
 #[derive(Clone)]
 enum MasterRoute {
     Direct,
-    Tunnel { base: String, expires_at: Instant },
+    /// It was direct, and a request on an open connection has failed since.
+    Unconfirmed,
+    Tunnel {
+        base: String,
+        expires_at: Instant,
+    },
 }
 
 impl RouteTable {
@@ -60,6 +65,15 @@ impl RouteTable {
             chosen.clear();
         }
         chosen.insert(address.to_owned(), route);
+    }
+
+    fn record_failure(&self, address: &str, was_connected: bool) {
+        let mut chosen = lock(&self.chosen);
+        let was_direct =
+            matches!(chosen.remove(address), Some(MasterRoute::Direct | MasterRoute::Unconfirmed));
+        if was_direct && was_connected {
+            chosen.insert(address.to_owned(), MasterRoute::Unconfirmed);
+        }
     }
 }
 
@@ -101,6 +115,13 @@ impl Transport {
             Some(MasterRoute::Tunnel { base, expires_at }) if Instant::now() < expires_at => {
                 return Ok(Some(base));
             }
+            // A health check would queue at a busy master, and use up the time of the request.
+            Some(MasterRoute::Unconfirmed) => {
+                if let Ok(Ok(_)) = Box::pin(timeout(HEAD_START, resolver::connect(address))).await {
+                    routes.record(address, None);
+                    return Ok(None);
+                }
+            }
             Some(MasterRoute::Tunnel { .. }) | None => {}
         }
 
@@ -132,7 +153,8 @@ impl Transport {
         };
 
         if let Some(routes) = &self.config.routes {
-            lock(&routes.chosen).remove(address);
+            let was_connected = matches!(failure, SendError::Other(TransportError::Unknown { .. }));
+            routes.record_failure(address, was_connected);
         }
         Err(failure)
     }
@@ -225,4 +247,21 @@ fn is_dead_end(response: &reqwest::Response) -> bool {
             .headers()
             .get(ERROR_CLASS_HEADER)
             .is_some_and(|class| class == ErrorClass::NotSent.as_str_name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_direct_route_that_connects_is_spared_the_health_check() {
+        for (base, was_connected, is_spared) in
+            [(None, true, true), (None, false, false), (Some("b:1"), true, false)]
+        {
+            let routes = RouteTable::new(&[]);
+            routes.record("a:1", base.map(str::to_owned));
+            routes.record_failure("a:1", was_connected);
+            assert_eq!(lock(&routes.chosen).contains_key("a:1"), is_spared);
+        }
+    }
 }
