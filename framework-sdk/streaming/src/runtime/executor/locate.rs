@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -13,6 +14,9 @@ use tepui_std_ext::clock::host_skew_ms;
 use crate::storage::register::REGISTER_KEY;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the leader holds a request for a change, and when that is given up because the leader may be silent too.
+const CHANGE_WAIT: Duration = Duration::from_millis(400);
+const CHANGE_TIMEOUT: Duration = Duration::from_millis(600);
 const UNKNOWN_TIME_INTERVAL: Duration = Duration::from_secs(15);
 const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -44,11 +48,19 @@ pub(crate) enum LocateError {
 pub(crate) trait DriverLocator: Send + Sync {
     /// Returns the driver's location.
     fn locate(&self) -> impl Future<Output = Result<DriverLocation, LocateError>> + Send;
+
+    /// Returns the location as soon as the register has changed since [`Self::locate`], or after a short time. `None`
+    /// if it cannot wait for that.
+    fn wait_for_change(&self) -> impl Future<Output = Option<DriverLocation>> + Send {
+        std::future::ready(None)
+    }
 }
 
 /// Reads the job's register at the masters.
 pub(crate) struct MastersLocator {
     reader: RegisterReader,
+    /// The version of the register at the last lookup.
+    version: AtomicU64,
 }
 
 impl MastersLocator {
@@ -57,7 +69,7 @@ impl MastersLocator {
         if let Ok(token) = std::env::var(REGISTER_TOKEN) {
             reader = reader.token(&token);
         }
-        Self { reader }
+        Self { reader, version: AtomicU64::new(0) }
     }
 
     /// Keeps the agreed time current. An executor seldom calls the masters, so it asks unless its host agrees.
@@ -75,7 +87,14 @@ impl MastersLocator {
 impl DriverLocator for MastersLocator {
     async fn locate(&self) -> Result<DriverLocation, LocateError> {
         let found = self.reader.lookup(REGISTER_KEY).await?;
+        self.version.store(found.version, Ordering::Relaxed);
         found.value.map_or(Ok(DriverLocation::Unknown), |value| parse_location(&value))
+    }
+
+    async fn wait_for_change(&self) -> Option<DriverLocation> {
+        let change = self.reader.wait(REGISTER_KEY, self.version.load(Ordering::Relaxed), CHANGE_WAIT);
+        let found = tokio::time::timeout(CHANGE_TIMEOUT, Box::pin(change)).await.ok()?.ok()?;
+        parse_location(&found.value?).ok()
     }
 }
 

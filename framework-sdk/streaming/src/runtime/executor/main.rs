@@ -147,7 +147,17 @@ pub(crate) async fn serve_driver(
                     end = worker.serve(&address, highest, || authenticated = true) => end,
                     end = Box::pin(worker.wait_for_successor(locator, generation)) => end,
                 };
+                if authenticated {
+                    last_connected_at = Instant::now();
+                    backoff.reset();
+                }
+
                 match end {
+                    // The successor listens already, and waits for its executors.
+                    SessionEnd::Replaced(successor) => {
+                        info!(address, successor, "driver lost");
+                        continue;
+                    }
                     SessionEnd::Dismissed(reason) => {
                         info!(reason, "dismissed");
                         return ExecutorExit::Dismissed;
@@ -155,11 +165,6 @@ pub(crate) async fn serve_driver(
                     // Log a lost driver at info level. Failed connection attempts are frequent, so use debug level.
                     SessionEnd::Lost(reason) if authenticated => info!(address, reason, "driver lost"),
                     SessionEnd::Lost(reason) => debug!(address, reason, "failed to connect to the driver"),
-                }
-
-                if authenticated {
-                    last_connected_at = Instant::now();
-                    backoff.reset();
                 }
             }
             Ok(location) => debug!(?location, "no driver yet"),

@@ -42,6 +42,8 @@ const OUTBOX_CAPACITY: usize = 64;
 pub(super) enum SessionEnd {
     /// The driver is gone or unreachable. A successor may appear.
     Lost(String),
+    /// The driver is silent, and the register names this newer generation.
+    Replaced(u64),
     /// The driver no longer needs this executor.
     Dismissed(String),
 }
@@ -107,19 +109,28 @@ impl Worker {
         locator: &impl DriverLocator,
         generation: u64,
     ) -> SessionEnd {
+        let find_successor = |location: Option<DriverLocation>| match location {
+            Some(DriverLocation::Driver { generation: newest, .. }) if newest > generation => Some(newest),
+            _ => None,
+        };
+
         let mut messages = self.heard_at.subscribe();
+        let mut looked_at = Instant::now();
         loop {
             let heard_at = *messages.borrow_and_update();
             let pause = (heard_at.elapsed() / 20).clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL);
-            let lookup_at = (heard_at + SUCCESSOR_LOOKUP_DELAY).max(Instant::now() + pause);
+            let lookup_at = (heard_at + SUCCESSOR_LOOKUP_DELAY).max(looked_at + pause);
             if timeout_at(lookup_at, messages.changed()).await.is_ok() {
                 continue;
             }
 
-            if let Ok(DriverLocation::Driver { generation: newest, .. }) = locator.locate().await
-                && newest > generation
-            {
-                return SessionEnd::Lost(format!("generation {newest} has replaced it"));
+            if let Some(newest) = find_successor(locator.locate().await.ok()) {
+                return SessionEnd::Replaced(newest);
+            }
+
+            looked_at = Instant::now();
+            if let Some(newest) = find_successor(locator.wait_for_change().await) {
+                return SessionEnd::Replaced(newest);
             }
         }
     }
