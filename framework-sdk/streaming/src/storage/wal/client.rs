@@ -276,7 +276,14 @@ impl WalClient {
 
     pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<ServerReport, WalClientError> {
         let attempts = vec![self.request_listing(endpoint), self.request_listing(endpoint)];
-        let listed = hedge(attempts, LISTING_HEDGE_DELAY).await.expect("there are two attempts");
+        let listed = tokio::select! {
+            biased;
+            listed = hedge(attempts, LISTING_HEDGE_DELAY) => listed.expect("there are two attempts"),
+            // An earlier check may finish before that of this request.
+            () = self.state.suspects.wait_for(endpoint) => {
+                Err(WalClientError::Silent { address: endpoint.address.clone() })
+            }
+        };
 
         self.state.listings.record(
             endpoint,

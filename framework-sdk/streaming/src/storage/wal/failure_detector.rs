@@ -31,19 +31,23 @@ const LISTING_LIFETIME: Duration = Duration::from_millis(1_200);
 pub(super) async fn wait_for_silence(address: &str) {
     loop {
         sleep(CHECK_INTERVAL).await;
-
-        let attempts = (0..CONNECT_ATTEMPTS).map(|attempt| {
-            Box::pin(async move {
-                if attempt > 0 {
-                    sleep(CHECK_INTERVAL * attempt).await;
-                }
-                TcpStream::connect(address).await
-            })
-        });
-        if !matches!(check_within(SILENCE_TIMEOUT, select_ok(attempts)).await, Some(Ok(_))) {
+        if !accepts_connections(address).await {
             return;
         }
     }
+}
+
+/// Returns whether the host at `address` accepts a connection in time.
+pub(crate) async fn accepts_connections(address: &str) -> bool {
+    let attempts = (0..CONNECT_ATTEMPTS).map(|attempt| {
+        Box::pin(async move {
+            if attempt > 0 {
+                sleep(CHECK_INTERVAL * attempt).await;
+            }
+            TcpStream::connect(address).await
+        })
+    });
+    matches!(check_within(SILENCE_TIMEOUT, select_ok(attempts)).await, Some(Ok(_)))
 }
 
 /// Identifies a server's process. Its successor may have the same disk and address.
@@ -62,12 +66,27 @@ impl ServerKey {
 
 /// The suspect servers, each with the task that probes it.
 #[derive(Default)]
-pub(super) struct Suspects(Mutex<BTreeMap<ServerKey, JoinSet<()>>>);
+pub(super) struct Suspects {
+    probes: Mutex<BTreeMap<ServerKey, JoinSet<()>>>,
+    added: Notify,
+}
 
 impl Suspects {
     /// Suspects a server until `recovery` completes.
     pub(super) fn add(&self, endpoint: &WalEndpoint, recovery: impl Future<Output = ()> + Send + 'static) {
         self.current().entry(ServerKey::of(endpoint)).or_insert_with(|| JoinSet::from_iter([recovery]));
+        self.added.notify_waiters();
+    }
+
+    /// Returns once the server is suspect.
+    pub(super) async fn wait_for(&self, endpoint: &WalEndpoint) {
+        loop {
+            let added = self.added.notified();
+            if self.contains(endpoint) {
+                return;
+            }
+            added.await;
+        }
     }
 
     pub(super) fn contains(&self, endpoint: &WalEndpoint) -> bool {
@@ -80,11 +99,11 @@ impl Suspects {
 
     /// Stops probing the servers that are no longer among `endpoints`.
     pub(super) fn retain(&self, endpoints: &[WalEndpoint]) {
-        lock(&self.0).retain(|key, _| endpoints.iter().any(|endpoint| ServerKey::of(endpoint) == *key));
+        lock(&self.probes).retain(|key, _| endpoints.iter().any(|endpoint| ServerKey::of(endpoint) == *key));
     }
 
     fn current(&self) -> MutexGuard<'_, BTreeMap<ServerKey, JoinSet<()>>> {
-        let mut suspects = lock(&self.0);
+        let mut suspects = lock(&self.probes);
         suspects.retain(|_, probe| probe.try_join_next().is_none());
         suspects
     }
@@ -143,5 +162,17 @@ mod tests {
         listings.record(&disk("new"), None, now);
         assert!(listings.find(&disk("new"), now).is_none());
         assert_eq!(listings.change.notified().now_or_never(), Some(()));
+    }
+
+    #[tokio::test]
+    async fn a_suspicion_ends_the_waits_for_that_server_only() {
+        let [dead, live] =
+            ["dead", "live"].map(|id| WalEndpoint { id: id.to_owned(), ..WalEndpoint::default() });
+        let suspects = Suspects::default();
+        let mut waits = [Box::pin(suspects.wait_for(&dead)), Box::pin(suspects.wait_for(&live))];
+        assert_eq!(waits.each_mut().map(FutureExt::now_or_never), [None, None]);
+
+        suspects.add(&dead, std::future::pending());
+        assert_eq!(waits.map(FutureExt::now_or_never), [Some(()), None]);
     }
 }

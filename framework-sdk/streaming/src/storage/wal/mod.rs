@@ -14,7 +14,7 @@ pub(crate) mod block;
 pub(crate) mod client;
 pub(crate) mod custody;
 pub(crate) mod endpoint;
-mod failure_detector;
+pub(crate) mod failure_detector;
 mod file;
 pub(crate) mod health;
 pub(crate) mod roster;

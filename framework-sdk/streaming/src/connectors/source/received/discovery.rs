@@ -39,6 +39,13 @@ impl WalListing {
 /// # Errors
 /// If the endpoint files cannot be read.
 pub(super) async fn list_wals(client: &WalClient) -> Result<WalListing, FileFault> {
+    let suspects = client.list_suspects();
+    let listing = list_wals_on(client, client.load_endpoints().await?).await;
+    if client.list_suspects().is_subset(&suspects) {
+        return Ok(listing);
+    }
+
+    // The others responded before the wait for the new suspect. What they have received since would miss this batch.
     Ok(list_wals_on(client, client.load_endpoints().await?).await)
 }
 

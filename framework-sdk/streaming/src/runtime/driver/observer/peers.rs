@@ -16,6 +16,7 @@ use crate::runtime::driver::pool::ConnectedExecutors;
 use crate::storage::liveness::CHECK_BYTES;
 use crate::storage::wal::client::{PADDING_HEADER, WalClient};
 use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::failure_detector::accepts_connections;
 use crate::storage::wal::health::ReceiverFault;
 
 /// A peer has been waited for at least this long when that is noticed.
@@ -99,6 +100,30 @@ pub(crate) async fn observe_peers(
     tokio::select! {
         never = report(Some(&client), connected, recorder) => never,
         never = check_hosts(&client, connected) => never,
+        never = check_overdue_receivers(&client, connected) => never,
+    }
+}
+
+/// A missed ping counts as a pending request to the executor's WAL server. Otherwise the check of a host without power
+/// would begin only with the next scan.
+async fn check_overdue_receivers(client: &WalClient, connected: &ConnectedExecutors) -> Infallible {
+    loop {
+        connected.first_missed_ping.notified().await;
+
+        let disks = client.known_endpoints();
+        join_all(disks.iter().map(|disk| suspect_if_silent(client, connected, disk))).await;
+    }
+}
+
+async fn suspect_if_silent(client: &WalClient, connected: &ConnectedExecutors, disk: &WalEndpoint) {
+    let Some(task) = &disk.task else { return };
+    if !connected.has_missed_ping(task) || accepts_connections(&disk.address).await {
+        return;
+    }
+
+    // It may have responded meanwhile.
+    if connected.has_missed_ping(task) {
+        client.suspect(disk).await;
     }
 }
 

@@ -103,6 +103,7 @@ async fn receive(
             Ok(Ok(message)) => message,
         };
         missed_pings.clear();
+        connected.set_missed_pings(id, 0);
         if let Some(attempt) = message.find_attempt() {
             connected.set_failed(
                 id,
@@ -175,6 +176,7 @@ async fn send(
             () = missed_pings.cleared.notified(), if schedule.is_idle() && !connected.is_silent(id) => continue,
             () = sleep_until(ping_at) => {
                 let missed = missed_pings.count.fetch_add(1, Ordering::Relaxed);
+                connected.set_missed_pings(id, missed);
                 connected.set_silent(id, missed >= PINGS_PER_SUSPICION_TIMEOUT);
                 schedule.pinged_at = Some(Instant::now());
                 ToExecutor::Ping

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_std_ext::sync::lock;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use super::fleet::SlotActivity;
@@ -37,6 +37,8 @@ const OUTBOX_CAPACITY: usize = 128;
 const INBOX_CAPACITY: usize = 1024;
 /// An executor is stuck if an attempt outlasts its batch by this much, and by twice the time of that batch.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// An executor that has missed this many pings gets no slot that another can take.
+const AVOIDED_AFTER_PINGS: u32 = 2;
 
 /// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not
 /// enough.
@@ -68,6 +70,8 @@ pub(crate) struct ConnectedExecutors {
     changes: watch::Sender<u64>,
     health: watch::Sender<PoolHealth>,
     is_batch_late: Arc<AtomicBool>,
+    /// Notified when an executor misses its first ping.
+    pub(super) first_missed_ping: Arc<Notify>,
     /// Why no slot may start yet.
     pub(super) hold: watch::Sender<Option<String>>,
     /// The leader's suspicion timeout, which the lease publishes and which applies to executors too.
@@ -85,6 +89,7 @@ struct Member {
     outbox: mpsc::Sender<ToExecutor>,
     /// It has not responded to pings for the suspicion timeout.
     is_silent: bool,
+    missed_pings: u32,
     /// Its last attempt has failed or stalled.
     has_failed: bool,
     store_delay: Option<StoreDelay>,
@@ -106,6 +111,7 @@ impl Default for ConnectedExecutors {
             changes: watch::Sender::new(0),
             health,
             is_batch_late: Arc::default(),
+            first_missed_ping: Arc::default(),
             hold: watch::Sender::new(None),
             suspicion_timeout: watch::Sender::new(None),
             peers: watch::Sender::default(),
@@ -176,11 +182,24 @@ impl ConnectedExecutors {
         }
     }
 
-    /// Returns whether an executor still runs an attempt of a finished batch.
+    /// Returns whether an executor misses pings, or still runs an attempt of a finished batch.
     fn is_behind(&self, connection: ConnectionId) -> bool {
-        lock(&self.members)
-            .get(&connection)
-            .is_some_and(|member| member.attempts.values().any(Option::is_some))
+        lock(&self.members).get(&connection).is_some_and(|member| {
+            member.missed_pings >= AVOIDED_AFTER_PINGS || member.attempts.values().any(Option::is_some)
+        })
+    }
+
+    pub(super) fn has_missed_ping(&self, task: &str) -> bool {
+        lock(&self.members).values().any(|member| member.executor == task && member.missed_pings > 0)
+    }
+
+    fn set_missed_pings(&self, connection: ConnectionId, count: u32) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.missed_pings = count;
+        }
+        if count == 1 {
+            self.first_missed_ping.notify_one();
+        }
     }
 
     fn is_silent(&self, connection: ConnectionId) -> bool {
@@ -238,6 +257,7 @@ impl ConnectedExecutors {
                 executor: executor.to_owned(),
                 outbox,
                 is_silent: false,
+                missed_pings: 0,
                 has_failed: false,
                 store_delay: None,
                 attempts: BTreeMap::new(),
@@ -259,6 +279,8 @@ pub(crate) fn event_channel() -> (mpsc::Sender<PoolEvent>, mpsc::Receiver<PoolEv
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -279,5 +301,22 @@ mod tests {
 
         connected.end_attempt(connection, "t1");
         assert!(!connected.is_behind(connection) && connected.silent_executors().is_empty());
+    }
+
+    #[test]
+    fn missed_pings_cause_one_check_and_keep_slots_away_without_a_suspicion() {
+        let connected = ConnectedExecutors::default();
+        let connection = ConnectionId(1);
+        connected.join(connection, "x1", mpsc::channel(1).0);
+
+        for (missed, is_checked, is_avoided) in
+            [(0, false, false), (1, true, false), (2, false, true), (0, false, false)]
+        {
+            connected.set_missed_pings(connection, missed);
+            assert_eq!(connected.first_missed_ping.notified().now_or_never().is_some(), is_checked);
+            assert_eq!(connected.has_missed_ping("x1"), missed > 0);
+            assert_eq!(connected.is_behind(connection), is_avoided);
+            assert!(connected.silent_executors().is_empty());
+        }
     }
 }

@@ -288,6 +288,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
         let mut advanced_at = start;
+        let mut changes = self.connected.changes();
         let mut holds = self.connected.hold.subscribe();
         let mut exchange = KeyExchange { engine: &work.early_results, pending: JoinSet::new() };
         self.discard_held(&mut scheduler);
@@ -351,6 +352,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 }
                 // The executor that ends a hold may have joined before the framework scheduler has seen it.
                 _ = holds.changed(), if is_held => {}
+                _ = changes.changed() => {}
                 _ = ticks.tick() => {}
             }
         }
