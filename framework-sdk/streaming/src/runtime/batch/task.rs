@@ -56,6 +56,9 @@ pub(crate) struct SlotTask {
     /// Set if the source has local times, whose meaning can depend on the records before them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) local_history: Option<Box<LocalHistory>>,
+    /// The WAL disks that the driver suspects, which are read last.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) silent_disks: BTreeSet<String>,
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,

@@ -27,6 +27,7 @@ use crate::runtime::wire::{
 };
 use crate::storage::Disk;
 use crate::storage::job_key::JobKey;
+use crate::storage::wal::client::WalClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Silence after which the executor looks for a successor of its driver. Just above the longest ping interval.
@@ -237,6 +238,10 @@ impl Worker {
                 }
                 ToExecutor::Run { task } if task.generation == generation => {
                     debug!(batch = task.batch, slot = task.slot, "slot started");
+                    if self.job.source.has_receivers() {
+                        WalClient::of(&self.job).set_reported_silent(&task.silent_disks);
+                    }
+
                     let (sender, decision) = oneshot::channel();
                     decisions.insert(task.attempt.clone(), sender);
                     slots.spawn(Arc::clone(&runners).run_slot(*task, decision, responses.clone()));

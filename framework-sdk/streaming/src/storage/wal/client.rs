@@ -113,6 +113,8 @@ struct ClientState {
     roster: watch::Sender<Roster>,
     refresh: Notify,
     suspects: Suspects,
+    /// In an executor, the IDs of the disks that the driver suspects.
+    reported_silent: Mutex<BTreeSet<String>>,
     listings: RecentListings,
     custody: WalCustody,
 }
@@ -144,6 +146,7 @@ impl WalClient {
             roster: watch::Sender::default(),
             refresh: Notify::new(),
             suspects: Suspects::default(),
+            reported_silent: Mutex::default(),
             listings: RecentListings::default(),
             custody: WalCustody::default(),
         };
@@ -261,6 +264,16 @@ impl WalClient {
     /// Returns the IDs of the disks whose servers are suspect.
     pub(crate) fn list_suspects(&self) -> BTreeSet<String> {
         self.state.suspects.list_disks()
+    }
+
+    pub(crate) fn set_reported_silent(&self, disks: &BTreeSet<String>) {
+        lock(&self.state.reported_silent).clone_from(disks);
+    }
+
+    /// Returns whether the driver has found a disk silent or broken. It may still work for this process.
+    pub(crate) fn is_read_last(&self, endpoint: &WalEndpoint) -> bool {
+        let is_silent = lock(&self.state.reported_silent).contains(&endpoint.id);
+        is_silent || self.roster().borrow().avoids(endpoint)
     }
 
     /// Sends an announcement to the driver. The job key must have been loaded.

@@ -98,8 +98,8 @@ impl WalRangeReader {
         let mut missing = RangeNotFound { reason: "no agent has this WAL".to_owned(), all_responded: true };
         // Try the original replicas first, whose disk IDs are in the WAL's name. Others may have copies too.
         let mut endpoints = client.endpoints().map_err(|error| unknown(error.to_string()))?;
-        endpoints.sort_by_key(|endpoint| {
-            (client.roster().borrow().avoids(endpoint), !range.file.contains(&endpoint.id))
+        endpoints.sort_by_cached_key(|endpoint| {
+            (client.is_read_last(endpoint), !range.file.contains(&endpoint.id))
         });
 
         let mut untried = endpoints.iter();

@@ -27,6 +27,7 @@ use crate::storage::probe::{Point, Probe};
 use crate::storage::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
 use crate::storage::shared_dirs;
 use crate::storage::stall::StallReason;
+use crate::storage::wal::client::WalClient;
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     /// Takes one batch from its plan to its published output.
@@ -312,6 +313,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let plan_hash = plan.hash();
         let steady_time_ms = self.find_steady_time(plan);
         let late_room = self.extension.stamp.unwrap_or_default().late_room;
+        let job = &self.setup.job;
+        let silent_disks = job.source.receiver().map(|_| WalClient::of(job).list_suspects());
+
         let task = |(slot, ranges): (usize, &Vec<Range>)| SlotTask {
             generation: self.setup.generation,
             batch: plan.batch,
@@ -333,6 +337,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 plan,
                 slot,
             ),
+            silent_disks: silent_disks.clone().unwrap_or_default(),
             moved: BTreeMap::new(),
             tables: self.extension.absences.list_tables(),
             sends_keys: false,
