@@ -2,11 +2,12 @@
 
 use std::error::Error;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::ring::kx_group::X25519;
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, OtherError, SignatureScheme};
@@ -17,6 +18,12 @@ use webpki::KeyUsage;
 use crate::accept::{CLIENT_CERTIFICATE_ALPN, HANDSHAKE_TIMEOUT, Handshake};
 use crate::verify::{CertificateRejection, PROVIDER};
 use crate::{HostKind, Identity, MaybeTls, Tls};
+
+/// Offers only X25519, which the servers of every release accept and which is as strong as the hosts' P-256 keys.
+/// Listing it first would not suffice: a rustls server chooses the much slower P-384 whenever the client has it.
+static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    Arc::new(CryptoProvider { kx_groups: vec![X25519], ..CryptoProvider::clone(&PROVIDER) })
+});
 
 /// The server that a client accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +68,7 @@ impl Tls {
     /// Returns a client configuration that follows later changes of these settings.
     pub fn client_config(&self, expect: Expect, alpn: Alpn) -> ClientConfig {
         let client = Arc::new(LiveClient { tls: self.clone(), expect });
-        let mut config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        let mut config = ClientConfig::builder_with_provider(Arc::clone(&CLIENT_PROVIDER))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring supports TLS 1.3")
             .dangerous()

@@ -80,6 +80,22 @@ async fn a_pinned_client_sends_nothing_except_to_a_master_of_that_ca() {
 }
 
 #[tokio::test]
+async fn hosts_agree_on_x25519_without_a_further_round_trip() {
+    let ca = new_ca();
+    let server = host(&ca, Master);
+    let (near, far) = socket_pair().await;
+
+    let connecting = host(&ca, Agent).connect(near, Expect::Master, Alpn::Both);
+    let (connected, accepted) = tokio::join!(connecting, server.accept(far));
+    assert!(accepted.unwrap().1.host.is_some());
+
+    let MaybeTls::Tls(stream) = connected.unwrap() else { panic!("the stream is plain") };
+    let session = stream.get_ref().1;
+    assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+    assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full));
+}
+
+#[tokio::test]
 async fn a_fast_clock_at_an_issue_or_a_rotation_locks_no_host_out() {
     let next_year = unix_now() + 365 * 86_400;
     let old = new_ca();
