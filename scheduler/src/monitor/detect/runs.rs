@@ -1,12 +1,15 @@
 //! Problems of the runs of batch jobs: a failure or a skip that no success has followed, and a run that hangs.
 
+use std::collections::BTreeMap;
+
 use tepui_jobs_status::{FailedRun, RunResults};
+use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::DriverRecord;
+use tepui_scheduler_core::registry::{DriverRecord, Notice, NoticeState};
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
-use crate::monitor::jobs::{job_command, status_command, with_drivers};
+use crate::monitor::jobs::{JobLists, job_command, status_command, with_drivers};
 use crate::monitor::object::{Subject, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 
@@ -18,7 +21,32 @@ pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Pr
             problems.extend(check_job(registry, driver, &job.name, results));
         }
     }
+
+    let posted = registry.webhooks.values().flat_map(|webhook| &webhook.notices);
+    let recalled: BTreeMap<_, _> =
+        posted.filter_map(|notice| Some((&notice.id, recall_problem(registry, jobs, notice)?))).collect();
+    problems.extend(recalled.into_values());
     problems
+}
+
+/// Restores a problem that an earlier leader has posted, if its driver has since been killed or has failed.
+///
+/// This leader gets no list from that driver. Without the problem, it would post an end although nothing succeeded.
+fn recall_problem(registry: &Registry, jobs: &JobLists, notice: &Notice) -> Option<Problem> {
+    let kinds = [problem::JOB_FAILED, problem::JOB_OVERDUE, problem::JOB_SKIPPED];
+    let kind = kinds.into_iter().find(|kind| kind.name == notice.kind)?;
+    let driver = registry.driver(notice.object_parent())?;
+
+    let is_down = matches!(driver.state(), DriverState::DriverKilled | DriverState::DriverFailed);
+    let has_list = jobs.get(driver.name()).is_some_and(|list| !list.jobs.is_empty());
+    if notice.state() != NoticeState::Firing || !is_down || has_list {
+        return None;
+    }
+
+    let subject = Subject::job(registry, driver, &notice.object_id);
+    let cause = Cause::reported(&notice.why, &notice.remedy, &notice.command);
+    let problem = Problem::new(kind, subject, "", cause).since(notice.since_ms);
+    Some(Problem { what: notice.what.clone(), failure_id: notice.failure_id.clone(), ..problem })
 }
 
 fn check_job(registry: &Registry, driver: &DriverRecord, name: &str, results: &RunResults) -> Vec<Problem> {

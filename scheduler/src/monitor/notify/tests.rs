@@ -1,6 +1,7 @@
 //! Tests of the rules of notifications, with a registry and without a network.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
@@ -18,6 +19,8 @@ use super::ledger::Ledger;
 use super::outage_file::OutageFile;
 use super::payload::render;
 use super::worker::Outbox;
+use crate::monitor::detect::{self, Inputs};
+use crate::monitor::jobs::JobLists;
 use crate::monitor::object::{Right, Subject, object_ref};
 use crate::monitor::problem::{self, Cause, KINDS, Problem, ProblemKind};
 
@@ -125,6 +128,54 @@ async fn a_restarted_master_ends_the_outage_that_it_has_posted() {
 
     file.save(None).await;
     assert!(file.load().await.is_empty());
+}
+
+#[tokio::test]
+async fn a_stored_outage_notice_opens_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let stored = include_bytes!("../../../../tests/fixtures/outage-notice-1/outage-ops.notice");
+    std::fs::write(dir.path().join("outage-ops.notice"), stored).unwrap();
+
+    let outage = plant(problem::NO_LEADER, Subject::master(1));
+    let expected = Notice {
+        id: derive_id(problem::NO_LEADER, &outage.key),
+        is_delivered: true,
+        changed_ms: 1_700_000_030_000,
+        since_ms: 1_700_000_000_000,
+        cluster: "production".into(),
+        kind: "no_leader".into(),
+        severity: "critical".into(),
+        object_kind: "master".into(),
+        object_id: "1".into(),
+        object_name: "1".into(),
+        what: "Master 1 has no leader".into(),
+        why: "It reaches no majority.".into(),
+        remedy: "Start the other masters.".into(),
+        command: "tepui status".into(),
+        ..Notice::default()
+    };
+    assert_eq!(OutageFile::new(dir.path(), "ops").load().await, [expected]);
+}
+
+#[test]
+fn a_new_leader_keeps_the_failures_of_a_killed_driver_until_it_is_removed() {
+    let find_problems = |registry: &Registry| {
+        detect::find_problems(Inputs { registry, local: None, jobs: &JobLists::new(), now_ms: 0 })
+    };
+    let mut leader = Leader::new();
+    leader.deliver(&analyze(0, &[fail_job("a", "1")]));
+
+    let driver = DriverRecord { state: DriverState::DriverKilled.into(), ..Default::default() };
+    leader.registry.drivers.insert("".into(), Arc::new(driver));
+    leader.fail_over();
+    for second in [1, 1_000] {
+        let problems = find_problems(&leader.registry);
+        assert!(leader.deliver(&analyze(second, &problems)).is_empty());
+        assert_eq!(problems[0].failure_id, fail_job("a", "1").failure_id, "it can still be dismissed");
+    }
+
+    leader.registry.drivers.clear();
+    assert!(find_problems(&leader.registry).is_empty());
 }
 
 #[test]
