@@ -99,9 +99,14 @@ impl Candidate<'_> {
         survey.cx.allocator.measure_unreserved(&self.spec.shape.select(room, tasks))
     }
 
+    /// Returns whether the sizes of the agents alone rule the demand out. Unlike a search, this costs next to nothing.
+    pub(super) fn exceeds_cluster(&self, survey: &mut Survey<'_>) -> bool {
+        !survey.may_hold(&self.amounts, self.unit(), self.spec.max_per_agent)
+    }
+
     /// Returns whether the demand would fit if the agents were idle.
     pub(super) fn can_ever_fit(&self, survey: &mut Survey<'_>) -> bool {
-        if !survey.largest_total.contains(&self.amounts) {
+        if self.exceeds_cluster(survey) {
             return false;
         }
 

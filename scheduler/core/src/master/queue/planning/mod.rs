@@ -3,6 +3,7 @@
 //! It changes nothing outside the queue. Its cost is counted in the allocator's units of about 50 nanoseconds.
 
 mod candidate;
+mod capacity;
 mod head;
 mod occupants;
 mod order;

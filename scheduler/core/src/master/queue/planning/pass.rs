@@ -200,7 +200,11 @@ impl<'a> Pass<'a> {
 
         let cost_before = self.survey.cost;
         let earlier_scan = demand.scan.take();
-        search(self, demand);
+        if demand.exceeds_cluster(&mut self.survey) {
+            demand.reason = Some(WaitReason::NeverFits);
+        } else {
+            search(self, demand);
+        }
         if is_budgeted {
             self.sweeps.charge(kind, self.survey.cost - cost_before);
         }

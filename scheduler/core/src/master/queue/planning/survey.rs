@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::sharing::preemption::Cause;
 
+use super::capacity::AgentSizes;
 use super::occupants::{Ending, Occupant, TaskCache, TaskFacts};
 use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaObstacle, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
@@ -56,7 +57,9 @@ pub(super) struct Survey<'a> {
     pub(super) sites: Vec<Site<'a>>,
     /// The most that any one site has of each kind: available, and in total.
     pub(super) largest_available: Quantities,
-    pub(super) largest_total: Quantities,
+    largest_total: Quantities,
+    /// Counted when the first gang asks.
+    sizes: Option<AgentSizes>,
     /// The sites that have a waiting claim.
     pub(super) waited_for: BTreeSet<usize>,
     /// Quotas as they are without ordinary offers, and with the ready claims.
@@ -81,6 +84,7 @@ impl<'a> Survey<'a> {
             sites: Vec::new(),
             largest_available: Quantities::default(),
             largest_total: Quantities::default(),
+            sizes: None,
             waited_for: BTreeSet::new(),
             quotas_now: allocator.quota_outlook(),
             quotas_later: allocator.quota_outlook(),
@@ -175,6 +179,22 @@ impl<'a> Survey<'a> {
 
     pub(super) fn has_quotas(&self) -> bool {
         !self.cx.registry.quotas.is_empty()
+    }
+
+    /// Returns whether the idle agents would be large and many enough for these tasks at once.
+    pub(super) fn may_hold(&mut self, task: &Quantities, tasks: u32, max_per_agent: Option<u32>) -> bool {
+        if !self.largest_total.contains(task) {
+            return false;
+        }
+        if tasks <= 1 {
+            return true;
+        }
+
+        let sizes = self.sizes.get_or_insert_with(|| {
+            self.cost += self.sites.len();
+            AgentSizes::count(self.sites.iter().map(|site| site.agent.total_amounts()))
+        });
+        sizes.may_hold(task, tasks, max_per_agent, &mut self.cost)
     }
 
     pub(super) fn find_site(&self, agent: &AgentId) -> Option<usize> {

@@ -228,3 +228,15 @@ fn a_role_with_a_lower_share_overtakes_a_claim_for_a_task_of_the_same_size() {
     cluster.run(500);
     assert_eq!((cluster.running("one").len(), cluster.running("more").len()), (1, 0));
 }
+
+#[test]
+fn a_gang_that_exceeds_the_cluster_starts_once_an_agent_joins() {
+    let mut cluster = Cluster::new(&[5, 5]);
+    cluster.submit("a", batch("gang", 3, 3).gang());
+    cluster.run(11_000);
+    cluster.assert_waits("gang", WaitReason::NeverFits);
+
+    cluster.agents.push(cluster.harness.agent("cpus:3;mem:4096"));
+    cluster.run(2_000);
+    assert_eq!(cluster.running("gang").len(), 3);
+}
