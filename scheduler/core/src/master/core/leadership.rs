@@ -100,7 +100,7 @@ impl Master {
         }
 
         if self.phase == Phase::Serving {
-            self.queue.track_registry(&self.cx.registry, &registry);
+            self.queue.track_registry(&self.cx, &registry, outcomes.len());
             self.cx.registry = registry;
         } else {
             self.adopt_registry(registry);

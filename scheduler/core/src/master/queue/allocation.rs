@@ -55,8 +55,14 @@ impl Queue {
         due_ms.map(|due_ms| due_ms.max(self.pacing.idle_until_ms))
     }
 
-    /// Compares two versions of the registry for the changes that a pass depends on.
-    pub(in crate::master) fn track_registry(&mut self, old: &Registry, new: &Registry) {
+    /// Compares the registry with its version after some further operations, for the changes that a pass depends on.
+    pub(in crate::master) fn track_registry(&mut self, cx: &Context, new: &Registry, operations: usize) {
+        let old = &cx.registry;
+        if !old.tasks.ptr_eq(&new.tasks) {
+            // One operation may launch many tasks.
+            self.tasks.follow(new, operations + new.tasks.len().saturating_sub(old.tasks.len()), cx.now);
+        }
+
         let is_same = old.tasks.ptr_eq(&new.tasks)
             && old.charges.ptr_eq(&new.charges)
             && old.agents.ptr_eq(&new.agents)

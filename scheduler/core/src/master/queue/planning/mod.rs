@@ -11,10 +11,11 @@ mod pass;
 mod placement;
 mod survey;
 mod sweeps;
+mod task_cache;
 mod victims;
 mod waiting;
 
 pub(super) use head::Head;
-pub(super) use occupants::TaskCache;
 pub(super) use pass::{PassResult, run_pass};
 pub(super) use sweeps::{Sweeps, Visits};
+pub(super) use task_cache::TaskCache;

@@ -1,14 +1,12 @@
 //! What occupies an agent, when it will end, and whether it may be evicted.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use imbl::OrdMap;
-use tepui_proto::resources::Resources;
+use tepui_proto::resources::{Amount, Resources};
 use tepui_proto::sharing::{TaskTraits, Workload};
 use tepui_proto::v1::TaskState;
 
-use crate::ids::{AgentId, DRIVERS_FRAMEWORK, TaskKey};
+use crate::ids::{AgentId, DRIVERS_FRAMEWORK};
 use crate::master::context::Context;
 use crate::master::input::Now;
 use crate::master::queue::demand::{Origin, Spec, time_after, time_before};
@@ -19,8 +17,6 @@ use crate::status::wall_ms_of;
 const UNLABELED_BATCH_MS: u64 = 600_000;
 /// A task that exceeds its time limit by this much no longer has a known end.
 pub(super) const OVERRUN_MS: u64 = 60_000;
-
-const DECODE_COST: usize = 80;
 
 /// When resources become free, from the soonest to the latest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +50,7 @@ impl Ending {
 }
 
 /// What the queue reads from a task's record.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct TaskFacts {
     pub(super) row: Arc<TaskRow>,
     pub(super) role: Arc<str>,
@@ -66,17 +62,25 @@ pub(super) struct TaskFacts {
 }
 
 impl TaskFacts {
-    fn read(row: &Arc<TaskRow>, known: Option<&TaskFacts>, now: Now) -> Self {
+    /// `known` is an earlier reading of the same launch.
+    pub(super) fn read(row: &Arc<TaskRow>, known: Option<&TaskFacts>, now: Now) -> Self {
+        // A health check replaces the status from which the start is read, so the first reading is kept.
+        let known_start_ms = known.and_then(|known| known.started_ms);
+        // Nothing else changes within a launch. Number 0 stands for any unknown one.
+        if let Some(known) = known
+            && known_start_ms.is_some()
+            && row.launch_seq != 0
+        {
+            return Self { row: row.clone(), ..known.clone() };
+        }
+
         let task = row.decode().task.unwrap_or_default();
         let resources = unallocated(&task.resources);
 
-        // A health check replaces the status from which the start is read, so the first reading is kept.
         let running = task.statuses.iter().find(|status| status.state() == TaskState::TaskRunning);
         let age_ms =
             running.map(|status| wall_ms_of(status).map_or(0, |wall_ms| now.wall_ms.saturating_sub(wall_ms)));
-        let started_ms = known
-            .and_then(|known| known.started_ms)
-            .or(age_ms.map(|age_ms| time_before(now.cluster_ms, age_ms)));
+        let started_ms = known_start_ms.or(age_ms.map(|age_ms| time_before(now.cluster_ms, age_ms)));
 
         Self {
             row: row.clone(),
@@ -86,6 +90,30 @@ impl TaskFacts {
             traits: TaskTraits::from_labels(task.labels.as_ref()),
             started_ms,
         }
+    }
+
+    /// Returns the ending as it looks at this time, unless the task is being killed.
+    pub(super) fn ending_at(&self, now_ms: u64) -> Ending {
+        if self.is_driver() {
+            return Ending::Never;
+        }
+        Ending::of_task(&self.traits, self.started_ms.unwrap_or(time_before(now_ms, 0)), now_ms)
+    }
+
+    /// Returns when the task begins to count as a service, if it does not say what it is.
+    pub(super) fn ages_at_ms(&self) -> Option<u64> {
+        if matches!(self.traits.workload, Workload::Service | Workload::Batch) {
+            return None;
+        }
+        self.started_ms.map(|started_ms| time_after(started_ms, UNLABELED_BATCH_MS))
+    }
+
+    /// Returns whether a sum can stand for the task. It has no end of its own, no executor depends on it, and its
+    /// resources can be subtracted again exactly, which does not hold for ports that two tasks name.
+    pub(super) fn is_summable(&self) -> bool {
+        self.traits.time_limit_ms.is_none()
+            && self.row.executor.is_none()
+            && self.resources.iter().all(|(_, amount)| matches!(amount, Amount::Scalar(_)))
     }
 
     pub(super) fn is_driver(&self) -> bool {
@@ -106,101 +134,12 @@ pub(super) struct Occupant {
     pub(super) role: Arc<str>,
     pub(super) resources: Resources,
     pub(super) ending: Ending,
-    /// Set for a task of the registry. Nothing else can be evicted.
+    /// Set for a single task of the registry.
     pub(super) task: Option<Arc<TaskFacts>>,
 }
 
-/// The facts of the tasks on the agents that recent passes have looked at. Decoding them for every pass would be slow.
-#[derive(Debug, Default)]
-pub(in crate::master::queue) struct TaskCache(BTreeMap<AgentId, AgentTasks>);
-
-#[derive(Debug, Default)]
-struct AgentTasks {
-    rows: OrdMap<TaskKey, Arc<TaskRow>>,
-    facts: BTreeMap<TaskKey, Arc<TaskFacts>>,
-}
-
-impl TaskCache {
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
-    }
-
-    pub(super) fn retain_registered(&mut self, registry: &Registry) {
-        if self.0.len() > registry.tasks_by_agent.len() {
-            self.0.retain(|agent, _| registry.tasks_by_agent.contains_key(agent));
-        }
-    }
-
-    /// Returns the tasks that hold resources on an agent.
-    pub(super) fn tasks_on(
-        &mut self,
-        cx: &Context,
-        agent: &AgentId,
-        cost: &mut usize,
-    ) -> Vec<Arc<TaskFacts>> {
-        let Some(rows) = cx.registry.tasks_by_agent.get(agent) else { return Vec::new() };
-        let cached = self.0.entry(agent.clone()).or_default();
-        if !cached.rows.ptr_eq(rows) {
-            cached.refresh(rows, cx.now, cost);
-        }
-
-        let ended: BTreeSet<&TaskKey> = cx.reports.terminated_on(agent).collect();
-        cached.facts.values().filter(|facts| !ended.contains(&facts.row.key)).cloned().collect()
-    }
-
-    /// Lists what occupies an agent. Ordinary offers do not, because they can be rescinded.
-    pub(super) fn list_occupants(
-        &mut self,
-        cx: &Context,
-        agent: &AgentId,
-        leaving: &BTreeSet<TaskKey>,
-        cost: &mut usize,
-    ) -> Vec<Occupant> {
-        let now_ms = cx.now.cluster_ms;
-        let mut occupants = Vec::new();
-        for task in self.tasks_on(cx, agent, cost) {
-            let ending = if leaving.contains(&task.row.key) && !mutant!("evicts-twice") {
-                Ending::Leaving
-            } else if task.is_driver() {
-                Ending::Never
-            } else {
-                Ending::of_task(&task.traits, task.started_ms.unwrap_or(time_before(now_ms, 0)), now_ms)
-            };
-            occupants.push(Occupant {
-                role: task.role.clone(),
-                resources: task.resources.clone(),
-                ending,
-                task: Some(task),
-            });
-        }
-
-        add_executors(cx, agent, &mut occupants);
-        add_launches_and_offers(cx, agent, &mut occupants);
-        occupants
-    }
-}
-
-impl AgentTasks {
-    fn refresh(&mut self, rows: &OrdMap<TaskKey, Arc<TaskRow>>, now: Now, cost: &mut usize) {
-        let before = std::mem::take(&mut self.facts);
-        self.rows = rows.clone();
-
-        for row in rows.values().filter(|row| !row.state().is_terminal() && row.unreachable_wall_ms.is_none())
-        {
-            let facts = match before.get(&row.key).filter(|known| known.row.launch_seq == row.launch_seq) {
-                Some(known) if Arc::ptr_eq(&known.row, row) => known.clone(),
-                known => {
-                    *cost += DECODE_COST;
-                    Arc::new(TaskFacts::read(row, known.map(|known| &**known), now))
-                }
-            };
-            self.facts.insert(row.key.clone(), facts);
-        }
-    }
-}
-
 /// Adds the custom executors. One is expected to exit some time after its last task.
-fn add_executors(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
+pub(super) fn add_executors(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
     for (key, executor) in cx.registry.executors_on(agent) {
         let Some(info) = &executor.info else { continue };
         let tasks =
@@ -214,7 +153,7 @@ fn add_executors(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
 }
 
 /// Adds the tasks that are about to start: uncommitted launches and directed offers.
-fn add_launches_and_offers(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
+pub(super) fn add_launches_and_offers(cx: &Context, agent: &AgentId, occupants: &mut Vec<Occupant>) {
     let now_ms = cx.now.cluster_ms;
     for launch in cx.proposals.launches_on(agent).filter(|launch| launch.tag.is_none()) {
         for task in &launch.tasks {

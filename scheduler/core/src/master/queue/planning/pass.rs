@@ -83,6 +83,7 @@ pub(in crate::master::queue) fn run_pass(
     let now_ms = cx.now.cluster_ms;
     let mut result = PassResult { cost: ENTRY_COST * queue.entries.len(), ..PassResult::default() };
     queue.sweeps.begin_pass();
+    queue.tasks.begin_pass(&cx.registry);
     queue.head.advance(now_ms, |key| queue.entries.contains_key(key));
 
     let mut candidates = candidates::list(cx, queue, &mut result);
@@ -99,7 +100,6 @@ pub(in crate::master::queue) fn run_pass(
         return result;
     }
 
-    queue.tasks.retain_registered(&cx.registry);
     let mut survey = Survey::new(cx, &mut queue.tasks, queue.departures.tasks().cloned().collect());
     candidates::set_aside_for_restarts(&mut survey, &queue.driver_demands, &mut candidates);
     candidates::attach_claims(&survey, previous, &mut candidates);

@@ -9,7 +9,8 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::sharing::preemption::Cause;
 
 use super::capacity::AgentSizes;
-use super::occupants::{Ending, Occupant, TaskCache, TaskFacts};
+use super::occupants::{Ending, Occupant, TaskFacts};
+use super::task_cache::TaskCache;
 use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaObstacle, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
 use crate::master::context::Context;

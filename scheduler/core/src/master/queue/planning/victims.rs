@@ -136,7 +136,10 @@ fn list_groups(
     let mut agents: BTreeSet<AgentId> = BTreeSet::new();
     let mut keys = BTreeSet::new();
     for site in window {
-        for task in survey.occupants(*site).iter().filter_map(|occupant| occupant.task.as_ref()) {
+        let agent = survey.sites[*site].agent.id();
+        let tasks = survey.tasks_on(agent);
+        survey.cost += MATCH_COST * (tasks.len() + 1);
+        for task in &tasks {
             if may_evict(task) {
                 agents.insert(task.row.agent.clone());
                 keys.insert(GroupKey::of(task));
