@@ -116,6 +116,8 @@ fn compare(scenario: Scenario, demands: usize) -> anyhow::Result<Vec<Figure>> {
     let name = format!("{activity}, {} agents, {} frameworks", scenario.agents, scenario.frameworks);
     let [without, with] = &samples;
     let ratios = with.rates.iter().zip(&without.rates).map(|(with, without)| with / without).collect();
+    let longest = |samples: &Samples| samples.longest_turns_ms.iter().copied().fold(0.0, f64::max);
+    let turn_ratio = vec![longest(with) / longest(without)];
 
     let mut figures = Vec::new();
     for (samples, count) in samples.into_iter().zip([0, demands]) {
@@ -125,6 +127,8 @@ fn compare(scenario: Scenario, demands: usize) -> anyhow::Result<Vec<Figure>> {
         figures.push(Figure { value: turns.max, ..turns });
         figures.push(Figure::of(ID, &format!("idle core, {name}"), "ms/s", "", vec![samples.idle_ms]));
     }
+    let what = format!("longest turn with demands to that without, {name}");
+    figures.push(Figure::of(ID, &what, "x", "<= 2", turn_ratio));
     figures.push(Figure::of(
         ID,
         &format!("rate with demands to that without, {name}"),

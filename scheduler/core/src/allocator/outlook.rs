@@ -92,6 +92,10 @@ impl<'a> QuotaOutlook<'a> {
 
     /// Returns how many tasks of this size the role's unmet guarantee covers, in every kind that it names.
     pub(crate) fn count_guaranteed(&self, role: &str, task: &Quantities) -> u32 {
+        if !self.allocator.ledger.has_guarantees() {
+            return 0;
+        }
+
         let Some((_, quota, consumed)) = self.quota_of(role) else { return 0 };
         let unmet = quota.unsatisfied(&consumed);
 

@@ -20,6 +20,8 @@ use crate::validation;
 
 /// Allocator work budget per turn, to keep turns short. One unit takes about 50 nanoseconds.
 const ALLOCATION_BUDGET: usize = 60_000;
+/// A pass of the queue shares the budget of its turn, but leaves this much.
+const MIN_ALLOCATION_BUDGET: usize = ALLOCATION_BUDGET / 8;
 /// An early allocation waits one millisecond for this many agents, so that a large cluster still shares one allocation
 /// among many tasks.
 const AGENTS_PER_EARLY_DELAY_MS: u64 = 50;
@@ -112,9 +114,11 @@ impl Master {
         if self.cx.allocator.review_pieces(self.cx.now.cluster_ms) {
             self.queue.mark_changed();
         }
-        self.plan_queue();
+        let pass_cost = self.plan_queue();
         self.deliver_urgent_claims();
-        let plan = self.cx.allocator.plan(self.cx.now.cluster_ms, ALLOCATION_BUDGET);
+
+        let budget = ALLOCATION_BUDGET.saturating_sub(pass_cost).max(MIN_ALLOCATION_BUDGET);
+        let plan = self.cx.allocator.plan(self.cx.now.cluster_ms, budget);
         self.allocation_run.record_allocation_slice(&self.cx, &mut self.out, plan.has_more);
 
         let mut sent: BTreeMap<FrameworkId, Vec<v1::Offer>> = BTreeMap::new();

@@ -9,11 +9,12 @@ use crate::registry::Operation;
 
 impl Master {
     /// Runs a pass if one is due. It precedes the allocator's plan, which withholds what the pass claims.
-    pub(super) fn plan_queue(&mut self) {
+    /// Returns its cost, in the units of the allocator's budget.
+    pub(super) fn plan_queue(&mut self) -> usize {
         if let Some(is_paused) = self.queue.recover_evictions(&self.cx, &self.usage) {
             self.cx.allocator.pause_offers(is_paused);
         }
-        let Some(result) = self.queue.run_due_pass(&self.cx, &self.out) else { return };
+        let Some(result) = self.queue.run_due_pass(&self.cx, &self.out) else { return 0 };
 
         for (task, preemption) in &result.victims {
             self.queue.preempt(&self.cx, &mut self.out, task, preemption);
@@ -21,6 +22,7 @@ impl Master {
         }
         self.queue.publish_claims(&mut self.cx.allocator);
         self.queue.publish_queue(&self.cx, &mut self.out, &result.order);
+        result.cost
     }
 
     /// Delivers the urgent claims that can be met. It precedes the allocator's plan, whose offers could otherwise use

@@ -26,7 +26,7 @@ pub(super) fn list_places(candidates: &[Candidate<'_>]) -> Vec<i64> {
 /// Orders by the role's share, and then by age.
 pub(super) fn by_share(candidates: &[Candidate<'_>], places: &[i64]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..candidates.len()).collect();
-    order.sort_by_key(|index| {
+    order.sort_by_cached_key(|index| {
         (candidates[*index].shares, places[*index], Reverse(candidates[*index].spec.priority))
     });
     order
@@ -49,7 +49,7 @@ pub(super) fn for_head(
         let has_had_its_turns = is_gang(&index) && head.has_had_its_turns(spec.role());
         (has_had_its_turns, places[index], Reverse(spec.priority))
     };
-    gangs.sort_by_key(|index| age_of(*index));
+    gangs.sort_by_cached_key(|index| age_of(*index));
 
     let mut singles = VecDeque::from(singles);
     let mut order = Vec::new();

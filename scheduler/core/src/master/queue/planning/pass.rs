@@ -52,7 +52,7 @@ pub(crate) struct PassResult {
     pub(in crate::master::queue) deadline_ms: Option<u64>,
     /// Some searches were left to other passes.
     pub(in crate::master::queue) has_skipped: bool,
-    pub(in crate::master::queue) cost: usize,
+    pub(crate) cost: usize,
 }
 
 impl PassResult {

@@ -82,7 +82,7 @@ impl<'a> Survey<'a> {
         let mut survey = Self {
             cx,
             now_ms: cx.now.cluster_ms,
-            sites: Vec::new(),
+            sites: Vec::with_capacity(cx.agents.len()),
             largest_available: Quantities::default(),
             largest_total: Quantities::default(),
             sizes: None,

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PassResult;
-use crate::allocator::Demand;
-use crate::ids::AgentId;
+use crate::allocator::{AgentFilter, Demand, Share};
+use crate::ids::{AgentId, FrameworkId};
 use crate::master::context::Context;
 use crate::master::queue::demand::{ClaimKind, Entry, Origin};
 use crate::master::queue::planning::candidate::{Candidate, Scan};
@@ -15,6 +15,28 @@ use crate::master::queue::{Claims, Queue};
 
 /// On a cluster with room, this is enough for a framework to choose among ordinary offers, as `spread` does.
 const REPLACEMENT_STALL_MS: u64 = 400;
+
+/// What the allocator knows of a framework in a role. Its demands are adjacent, and share one lookup.
+#[derive(Clone, Copy)]
+struct ClientFacts<'a, 'q> {
+    framework: &'q FrameworkId,
+    role: &'q str,
+    wants_offers: bool,
+    shares: (Share, Share),
+    filter: Option<AgentFilter<'a>>,
+}
+
+impl<'a, 'q> ClientFacts<'a, 'q> {
+    fn read(cx: &'a Context, framework: &'q FrameworkId, role: &'q str) -> Self {
+        Self {
+            framework,
+            role,
+            wants_offers: cx.allocator.wants_offers(framework, role),
+            shares: cx.allocator.role_shares(role),
+            filter: cx.allocator.agent_filter(framework, role),
+        }
+    }
+}
 
 /// Lists the demands that hold a claim or have stalled, sorted by key.
 pub(super) fn list<'a>(cx: &'a Context, queue: &Queue, result: &mut PassResult) -> Vec<Candidate<'a>> {
@@ -31,7 +53,8 @@ pub(super) fn list<'a>(cx: &'a Context, queue: &Queue, result: &mut PassResult) 
         }
     }
 
-    let mut candidates = Vec::new();
+    let mut candidates = Vec::with_capacity(queue.entries.len());
+    let mut last_client: Option<ClientFacts<'a, '_>> = None;
     for (key, entry) in &queue.entries {
         let has_claim = claimants.contains(key);
         let stalls_at_ms = find_stall_time(cx, queue, key, entry);
@@ -40,12 +63,19 @@ pub(super) fn list<'a>(cx: &'a Context, queue: &Queue, result: &mut PassResult) 
             continue;
         }
 
+        let role: &str = entry.spec.role();
+        let client = match last_client {
+            Some(last) if *last.framework == key.framework && last.role == role => last,
+            _ => ClientFacts::read(cx, &key.framework, role),
+        };
+        last_client = Some(client);
+
         // A framework that is away keeps only the room that was made for it.
         let is_away = entry.spec.takes_offers() && entry.expires_at_ms.is_some();
-        let is_listening =
-            !entry.spec.takes_offers() || cx.allocator.wants_offers(&key.framework, entry.spec.role());
+        let is_listening = !entry.spec.takes_offers() || client.wants_offers;
         if is_listening || (is_away && has_claim) {
-            let mut candidate = new_candidate(cx, queue, key, entry, offered.remove(key).unwrap_or_default());
+            let mut candidate =
+                new_candidate(cx, queue, key, entry, client, offered.remove(key).unwrap_or_default());
             candidate.may_make_room &= !is_away;
             candidate.offered_replacements = replacements.get(key).copied().unwrap_or(0);
             candidates.push(candidate);
@@ -73,6 +103,7 @@ fn new_candidate<'a>(
     queue: &Queue,
     key: &DemandKey,
     entry: &Entry,
+    client: ClientFacts<'a, '_>,
     offered: BTreeMap<AgentId, u32>,
 ) -> Candidate<'a> {
     let allocator = &cx.allocator;
@@ -92,8 +123,8 @@ fn new_candidate<'a>(
         amounts: allocator.measure(&spec.resources),
         unplaced: if spec.is_gang && !offered.is_empty() { 0 } else { unoffered },
         since_ms: entry.since_ms,
-        shares: allocator.role_shares(spec.role()),
-        filter: if is_driver { None } else { allocator.agent_filter(&key.framework, spec.role()) },
+        shares: client.shares,
+        filter: if is_driver { None } else { client.filter },
         avoided: avoided.cloned().collect(),
         offered,
         offered_replacements: 0,
@@ -147,8 +178,10 @@ pub(super) fn record_searches(
     candidates: Vec<Candidate<'_>>,
     head: Option<&DemandKey>,
 ) {
+    // The candidates are some of the entries, in the same order.
+    let mut entries = entries.iter_mut();
     for candidate in candidates {
-        let Some(entry) = entries.get_mut(&candidate.key) else { continue };
+        let Some((_, entry)) = entries.find(|(key, _)| **key == candidate.key) else { break };
         if !candidate.has_claim {
             entry.blocked_since_ms = None;
         }
