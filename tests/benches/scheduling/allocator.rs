@@ -19,6 +19,8 @@ pub(crate) const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[3100
 /// Work budget of one slice, the same as the master's.
 const SLICE_BUDGET: usize = 80_000;
 const CYCLES: usize = 15;
+/// Longer than the pause after any review of the headroom pieces.
+const REVIEW_INTERVAL_MS: usize = 1_000;
 const TASK_EXITS: usize = 1_000;
 /// Long enough that no decline filter expires during a run.
 const FOREVER_MS: u64 = 1 << 40;
@@ -82,6 +84,25 @@ impl Bench {
                 return start.elapsed().as_secs_f64() * 1000.0;
             }
         }
+    }
+
+    /// Places the headroom pieces of all roles, as a master does over time. Returns the durations of further cycles,
+    /// each with one review of the pieces.
+    fn measure_with_pieces(&mut self, cycles: usize) -> Vec<f64> {
+        let mut review_times_ms = (0..).step_by(REVIEW_INTERVAL_MS);
+        for now_ms in review_times_ms.by_ref().take(self.roles.len()) {
+            self.allocator.review_pieces(now_ms);
+        }
+
+        let mut durations = Vec::new();
+        for now_ms in review_times_ms.take(cycles) {
+            let start = Instant::now();
+            self.allocator.review_pieces(now_ms);
+            self.cycle();
+            durations.push(start.elapsed().as_secs_f64() * 1000.0);
+            self.recover_all(0);
+        }
+        durations
     }
 
     /// Recovers all allocations and, unless `refuse_ms` is zero, installs a decline filter of that duration for each.
@@ -281,6 +302,16 @@ pub(crate) fn quotas(settings: &Settings) -> Vec<Figure> {
             vec![bench.longest_ms],
         ));
         figures.push(grid.measure_peak(settings, size, size, &name));
+        if grid != Grid::NoQuotas {
+            let durations = bench.measure_with_pieces(cycles(settings));
+            figures.push(Figure::of(
+                "P2",
+                &format!("full cycle with headroom pieces, {name}"),
+                "ms",
+                "<= 100",
+                durations,
+            ));
+        }
     }
     for (kind, median) in [("small", medians[1]), ("large", medians[2])] {
         let what = format!("full cycle with {kind} quotas to one without any");

@@ -78,6 +78,15 @@ pub(in crate::allocator) fn sum_kept(pieces: &[Piece], ledger: &Ledger, role: Op
     others.fold(Quantities::default(), |sum, piece| sum.plus(&piece.needed(ledger)))
 }
 
+/// Returns the entries after `from`, and then those before it.
+fn iter_around<'a, T>(
+    map: &'a BTreeMap<AgentId, T>,
+    from: &AgentId,
+) -> impl Iterator<Item = (&'a AgentId, &'a T)> + use<'a, T> {
+    let after = map.range::<AgentId, _>((Excluded(from), Unbounded));
+    after.chain(map.range::<AgentId, _>((Unbounded, Excluded(from))))
+}
+
 impl HeadroomPieces {
     pub(in crate::allocator) fn set_guaranteed(&mut self, role: &str, has_guarantee: bool) {
         self.remove(role);
@@ -112,7 +121,7 @@ impl HeadroomPieces {
 impl Allocator {
     /// Places the guarantees whose pieces are missing or not free, as far as a budget allows. Returns whether any
     /// piece has changed.
-    pub(crate) fn review_pieces(&mut self, now_ms: u64) -> bool {
+    pub fn review_pieces(&mut self, now_ms: u64) -> bool {
         if !self.ledger.has_unmet_guarantees() || now_ms < self.pieces.not_before_ms {
             return false;
         }
@@ -164,10 +173,11 @@ impl Allocator {
             agent.headroom.contains(&needed)
         };
 
-        let after = self.agents.range::<AgentId, _>((Excluded(from), Unbounded));
-        let before = self.agents.range::<AgentId, _>((Unbounded, Excluded(from)));
-        let found = after.chain(before).take(MAX_MOVE_CANDIDATES).find(|(id, agent)| {
-            agent.headroom.contains(amounts)
+        // With many guarantees, most agents have pieces. Walking both maps together skips those without a lookup.
+        let mut with_pieces = iter_around(pieces, from).map(|(id, _)| id).peekable();
+        let found = iter_around(&self.agents, from).take(MAX_MOVE_CANDIDATES).find(|(id, agent)| {
+            with_pieces.next_if_eq(id).is_none()
+                && agent.headroom.contains(amounts)
                 && self.is_usable_for(agent, amounts)
                 && !pieces.contains_key(*id)
                 && !self.claims.by_agent.contains_key(*id)
