@@ -50,10 +50,10 @@ pub(super) fn add_admin(id: &str, digest: &[u8]) -> ChangeSecurity {
 pub(crate) async fn create(node: &Node, request: CreateToken) -> Result<Response, HttpError> {
     let (kind, default_ttl_ms, uses_left) = match (request.kind.as_str(), request.uses) {
         ("agent", None | Some(1..)) => (TokenKind::Agent, AGENT_TTL_MS, request.uses),
-        ("master", None) => (TokenKind::Master, MASTER_TTL_MS, Some(1)),
+        ("master", None | Some(1..)) => (TokenKind::Master, MASTER_TTL_MS, request.uses.or(Some(1))),
         ("user", None) => (TokenKind::User, 0, None),
         (_, None) => return Err(HttpError::bad_request("expecting 'kind' to be agent, master or user")),
-        _ => return Err(HttpError::bad_request("'uses' applies only to agents, and must be at least 1")),
+        _ => return Err(HttpError::bad_request("'uses' applies only to hosts, and must be at least 1")),
     };
 
     let signer = get_signer(node)?;
