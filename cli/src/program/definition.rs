@@ -40,6 +40,8 @@ pub(crate) enum Command {
     Status(commands::inspect::status::StatusArgs),
     /// Take the failure of a job, a stream or a driver off the list of problems.
     Dismiss(commands::inspect::dismiss::DismissArgs),
+    /// Set up the hosts of a secure cluster, with one command on each.
+    Cluster(Box<commands::servers::cluster::ClusterArgs>),
     /// Run a master.
     Master(Box<commands::servers::master::MasterArgs>),
     /// Run an agent.

@@ -67,6 +67,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Agent(args) => {
             Box::pin(commands::servers::agent::run(*args, verbosity, settings::reread)).await
         }
+        Command::Cluster(args) => Box::pin(commands::servers::cluster::run(*args)).await,
         Command::Local(args) => Box::pin(commands::servers::local::run(args)).await,
         Command::Demo(args) => Box::pin(crate::demo::run(args)).await,
         Command::Run(args) => Box::pin(commands::work::run::run(*args)).await,

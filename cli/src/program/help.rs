@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &["status", "dismiss", "events", "queue", "top", "usage", "state", "frameworks", "explain"],
     ),
     ("Debug tasks", &["tasks", "describe", "logs", "exec", "attach", "kill"]),
-    ("Run servers", &["master", "agent", "doctor", "config"]),
+    ("Run servers", &["cluster", "master", "agent", "doctor", "config"]),
     (
         "Administer the cluster",
         &["agents", "maintenance", "raft", "roles", "quota", "policy", "weights", "reservations", "webhook"],

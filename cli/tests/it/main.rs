@@ -1,5 +1,6 @@
 //! Tests of the `tepui` executable.
 
+mod cluster_setup;
 mod commands;
 mod local_cluster;
 mod maintenance;

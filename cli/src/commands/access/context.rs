@@ -187,26 +187,43 @@ async fn add(path: &Path, args: AddArgs) -> anyhow::Result<()> {
         }
     };
     context.config()?;
+    insert(path, name, &context, args.replace)
+}
 
+fn insert(path: &Path, name: &str, context: &ClientContext, may_replace: bool) -> anyhow::Result<()> {
     let file = update(path, &|file| {
         if file.contexts.is_empty() {
-            file.current = Some(name.clone());
+            file.current = Some(name.to_owned());
         }
-        let is_new = file.contexts.insert(name.clone(), context.clone()).is_none();
-        anyhow::ensure!(
-            is_new || args.replace,
-            "context {name} exists; choose another name or add --replace"
-        );
+        let is_new = file.contexts.insert(name.to_owned(), context.clone()).is_none();
+        anyhow::ensure!(is_new || may_replace, "context {name} exists; choose another name or add --replace");
         Ok(())
     })?;
 
     output::print_status(&format!("added context {name} to {}", path.display()));
-    if file.current.as_ref() == Some(name) {
+    if file.current.as_deref() == Some(name) {
         warn_of_overrides();
     } else {
         output::print_status(&format!("select it with --context {name} or `tepui context use {name}`"));
     }
     Ok(())
+}
+
+/// Adds a context to the user's client file under a free name, unless its token is there.
+pub(crate) fn add_admin_context(context: &ClientContext) -> anyhow::Result<()> {
+    let path = ContextSelector::default().path()?;
+    let known = read(&path)?.contexts;
+    if known.values().any(|other| other.token == context.token) {
+        return Ok(());
+    }
+
+    let mut name = "admin".to_owned();
+    let mut number = 1;
+    while known.contains_key(&name) {
+        number += 1;
+        name = format!("admin-{number}");
+    }
+    insert(&path, &name, context, false)
 }
 
 fn read_token(path: Option<&Path>) -> anyhow::Result<String> {

@@ -1,6 +1,7 @@
 //! Commands that run and configure masters and agents, and the processes that an agent starts.
 
 pub mod agent;
+pub(crate) mod cluster;
 pub mod doctor;
 pub mod executor;
 pub mod local;

@@ -1,0 +1,113 @@
+//! Admission checks: whether a cluster accepts a token or an agent's key. None of them changes the cluster.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use reqwest::StatusCode;
+use reqwest::header::CONTENT_TYPE;
+use serde::Deserialize;
+use tepui_http::join::{JOIN_PATH, JoinRequest, POLICY_PATH, Policy, RENEW_PATH};
+use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
+use tepui_tls::{CertificateInfo, JoinToken, Tls};
+
+use super::plan::{HostPlan, ServerKind};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The public part of the security state of an agent that has joined.
+#[derive(Deserialize)]
+struct AgentState {
+    policy: Policy,
+    identity: AgentIdentity,
+}
+
+#[derive(Deserialize)]
+struct AgentIdentity {
+    chain: String,
+}
+
+/// The agent itself reports a corrupt file when it starts.
+fn read_agent_state(plan: &HostPlan) -> Option<AgentState> {
+    serde_json::from_slice(&std::fs::read(plan.security_file(ServerKind::Agent)).ok()?).ok()
+}
+
+/// Returns whether a server has exchanged a token for its keys.
+pub(super) fn has_keys(plan: &HostPlan, kind: ServerKind) -> bool {
+    match kind {
+        ServerKind::Master => plan.security_file(kind).exists(),
+        ServerKind::Agent => read_agent_state(plan).is_some(),
+    }
+}
+
+/// Checks the address and, unless the host has joined already, the token.
+pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken) -> anyhow::Result<()> {
+    let tls = Tls::pinned(token.pin);
+    probe(&tls, address).await.with_context(|| {
+        format!("found no master of the token's cluster at {address}; check the address, the firewall and the clock")
+    })?;
+    if let Some(state) = read_agent_state(plan) {
+        ensure_same_cluster(address, &state.policy.ca_certs.concat()).await?;
+    }
+
+    let master = plan.servers.contains(&ServerKind::Master);
+    let has_joined =
+        if master { has_keys(plan, ServerKind::Master) } else { is_agent_admitted(plan, address).await? };
+    if has_joined {
+        return Ok(());
+    }
+
+    // The leader checks the token first. It then rejects the missing key with 400, which spends no use.
+    let request = JoinRequest { token: Some(token.encode()), master, ..JoinRequest::default() };
+    let response = post(&tls, address, JOIN_PATH, &request).await?;
+    if response.status() == StatusCode::FORBIDDEN {
+        bail!(
+            "{address} refuses the token: {}\n`tepui cluster invite` on a master's host prints new commands, with and \
+             without --agent-only",
+            response.text().await?.trim()
+        );
+    }
+    Ok(())
+}
+
+pub(super) async fn ensure_same_cluster(address: &str, ca_certs: &str) -> anyhow::Result<()> {
+    let result = probe(&Tls::trusting(ca_certs)?, address).await;
+    result.with_context(|| {
+        format!("this host belongs to a cluster already, and found no master of it at {address}")
+    })
+}
+
+/// Returns whether the agent has a key that is not revoked.
+pub(super) async fn is_agent_admitted(plan: &HostPlan, address: &str) -> anyhow::Result<bool> {
+    let Some(state) = read_agent_state(plan) else { return Ok(false) };
+    let key = CertificateInfo::from_pem(&state.identity.chain)?.key;
+    let request = JoinRequest { public_key: BASE64_STANDARD.encode(key.as_der()), ..JoinRequest::default() };
+
+    let tls = Tls::trusting(&state.policy.ca_certs.concat())?;
+    match post(&tls, address, RENEW_PATH, &request).await?.status() {
+        StatusCode::OK => Ok(true),
+        StatusCode::FORBIDDEN => Ok(false),
+        status => bail!("{address} returned {status}; repeat the command when the cluster has a leader"),
+    }
+}
+
+async fn probe(tls: &Tls, address: &str) -> anyhow::Result<()> {
+    build_client(tls)?.get(format!("https://{address}{POLICY_PATH}")).send().await?.error_for_status()?;
+    Ok(())
+}
+
+async fn post(
+    tls: &Tls,
+    address: &str,
+    path: &str,
+    request: &JoinRequest,
+) -> anyhow::Result<reqwest::Response> {
+    let builder = build_client(tls)?.post(format!("https://{address}{path}"));
+    Ok(builder.header(CONTENT_TYPE, "application/json").body(serde_json::to_vec(request)?).send().await?)
+}
+
+fn build_client(tls: &Tls) -> reqwest::Result<reqwest::Client> {
+    let builder =
+        client_builder(ProxyPolicy::Direct, TlsPolicy::masters(tls), TimeoutPolicy::Total(REQUEST_TIMEOUT));
+    builder.https_only(true).build()
+}

@@ -1,0 +1,90 @@
+//! Bootstrap: creates the cluster with a master inside this process, so that no service ever has `--bootstrap`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use tepui_scheduler::security::messages::{TOKENS_PATH, TokenInfo};
+use tepui_scheduler::{Config, Server};
+use tepui_sdk::ClientFile;
+use tepui_std_ext::fs::AtomicWrite;
+
+use super::checks::ensure_empty;
+use super::enroll::{connect, retry};
+use super::install::remove_if_present;
+use super::plan::{HostPlan, ServerKind, read_or_empty};
+use crate::{api, output};
+
+/// This file marks the data of an unfinished bootstrap, and holds the addresses that the Raft log may have recorded.
+fn marker_file(plan: &HostPlan) -> PathBuf {
+    plan.data_dir.join("unfinished-init")
+}
+
+fn render_marker(plan: &HostPlan) -> String {
+    format!(
+        "--ip {} --port {} --peer-port {}",
+        plan.ip,
+        plan.address(ServerKind::Master).port(),
+        plan.peer_port
+    )
+}
+
+/// Fails if a bootstrap would create a second cluster, or take over other data.
+pub(super) fn is_needed(plan: &HostPlan) -> anyhow::Result<bool> {
+    let dir = plan.work_dir(ServerKind::Master);
+    if plan.is_configured(ServerKind::Master) {
+        ensure!(
+            plan.security_file(ServerKind::Master).exists(),
+            "this host has created a cluster, but its data is not in {}; mount the disk, or see `tepui raft rejoin`. \
+             For a new cluster, remove {} first",
+            dir.display(),
+            plan.settings_file().display()
+        );
+        return Ok(false);
+    }
+
+    let marker = read_or_empty(&marker_file(plan))?;
+    if marker.is_empty() {
+        ensure_empty(plan, ServerKind::Master)?;
+    } else if marker != render_marker(plan) {
+        ensure_empty(plan, ServerKind::Master)
+            .with_context(|| format!("the interrupted command had {marker}"))?;
+    }
+    Ok(true)
+}
+
+pub(super) async fn create_cluster(plan: &HostPlan) -> anyhow::Result<()> {
+    let marker = marker_file(plan);
+    let written = AtomicWrite::new(&marker).write(render_marker(plan).as_bytes());
+    written.with_context(|| format!("write {}", marker.display()))?;
+
+    let mut config = Config::new(1, plan.work_dir(ServerKind::Master));
+    config.ip = plan.ip;
+    config.port = plan.address(ServerKind::Master).port();
+    config.peer_port = plan.peer_port;
+    config.origin = crate::build_info::BuildInfo::current().origin();
+    config.bootstrap = true;
+    config.security.secure = true;
+    let admin_file = config.admin_file();
+
+    output::print_status(&format!("creating a cluster on {}", plan.ip));
+    let server = Server::start(config).await.context("create the cluster")?;
+    let mut result = Ok(());
+    let committed = async {
+        result = retry(plan.flags.timeout, &|| Box::pin(check_committed(plan, &admin_file))).await;
+    };
+
+    Box::pin(server.run_until(committed)).await.context("create the cluster")?;
+    result.context("create the cluster")
+}
+
+/// The administrator's token is committed together with the CA.
+async fn check_committed(plan: &HostPlan, admin_file: &Path) -> anyhow::Result<()> {
+    let client = connect(plan, ClientFile::read(admin_file)?.context(None)?)?;
+    let tokens: Vec<TokenInfo> = api::read(&client, TOKENS_PATH).await?;
+    ensure!(!tokens.is_empty(), "the administrator is not committed");
+    Ok(())
+}
+
+pub(super) fn remove_marker(plan: &HostPlan) -> anyhow::Result<()> {
+    remove_if_present(&marker_file(plan))
+}

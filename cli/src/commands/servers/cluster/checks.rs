@@ -1,0 +1,145 @@
+//! Checks of the host, before anything is changed.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use nix::unistd::Uid;
+use tepui_agent::FindingStatus;
+
+use super::plan::{HostPlan, ServerKind, read_or_empty};
+use crate::output;
+
+/// The master's unit hides these, or a reboot empties them.
+const UNUSABLE_DIRS: [&str; 6] = ["/home", "/root", "/run", "/tmp", "/var/tmp", "/dev"];
+/// The units raise this limit.
+const OPEN_FILES_CHECK: &str = "open files";
+
+pub(super) fn check_host(plan: &HostPlan) -> anyhow::Result<()> {
+    if !plan.flags.no_systemd {
+        check_systemd(plan)?;
+    }
+    check_mounts(plan)?;
+    check_ports(plan)?;
+
+    if plan.servers.contains(&ServerKind::Agent) {
+        check_agent(plan)?;
+    }
+    if plan.contact.is_some()
+        && plan.servers.contains(&ServerKind::Master)
+        && !plan.is_configured(ServerKind::Master)
+    {
+        ensure_empty(plan, ServerKind::Master)?;
+    }
+    Ok(())
+}
+
+fn check_systemd(plan: &HostPlan) -> anyhow::Result<()> {
+    ensure!(
+        Path::new("/run/systemd/system").is_dir(),
+        "this host does not run systemd; add --no-systemd, which starts the servers in the background and prints \
+         their commands for your service manager"
+    );
+    ensure!(Uid::effective().is_root(), "setting up services needs root; repeat the command with sudo");
+
+    for (flag, dir) in [("--data-dir", &plan.data_dir), ("--config-dir", &plan.flags.config_dir)] {
+        let dir = resolve_links(dir);
+        if let Some(parent) = UNUSABLE_DIRS.iter().find(|parent| dir.starts_with(parent)) {
+            bail!("the services cannot keep files below {parent}; choose another {flag}");
+        }
+    }
+    Ok(())
+}
+
+/// Resolves the symlinks in the part of a path that exists.
+pub(super) fn resolve_links(path: &Path) -> PathBuf {
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Ok(resolved), _, _) => resolved,
+        (Err(_), Some(parent), Some(name)) => resolve_links(parent).join(name),
+        (Err(_), _, _) => path.to_owned(),
+    }
+}
+
+fn check_mounts(plan: &HostPlan) -> anyhow::Result<()> {
+    let fstab = read_or_empty(Path::new("/etc/fstab"))?;
+    let mounts = read_or_empty(Path::new("/proc/self/mounts"))?;
+
+    for kind in &plan.servers {
+        if let Some(point) = find_missing_mount(&resolve_links(&plan.work_dir(*kind)), &fstab, &mounts) {
+            bail!(
+                "{} is in /etc/fstab but not mounted, and would hide the {kind}'s data; mount it first",
+                point.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn find_missing_mount<'a>(dir: &Path, fstab: &'a str, mounts: &str) -> Option<&'a Path> {
+    let is_mounted =
+        |point: &Path| point.parent().is_none() || list_mount_points(mounts).any(|mounted| mounted == point);
+    list_mount_points(fstab).find(|point| dir.starts_with(point) && !is_mounted(point))
+}
+
+fn list_mount_points(table: &str) -> impl Iterator<Item = &Path> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new)
+}
+
+fn check_ports(plan: &HostPlan) -> anyhow::Result<()> {
+    TcpListener::bind((plan.ip, 0))
+        .with_context(|| format!("{} is not an address of this host; check --ip", plan.ip))?;
+
+    // They stay open, so that a port that is given twice fails too.
+    let mut listeners = Vec::new();
+    for (kind, flag, address) in [
+        (ServerKind::Master, "--port", plan.address(ServerKind::Master)),
+        (ServerKind::Master, "--peer-port", SocketAddr::new(plan.ip, plan.peer_port)),
+        (ServerKind::Agent, "--agent-port", plan.address(ServerKind::Agent)),
+    ] {
+        if plan.servers.contains(&kind) && !plan.is_configured(kind) {
+            let advice = || format!("the {kind} cannot listen on {address}; free the port or set {flag}");
+            listeners.push(TcpListener::bind(address).with_context(advice)?);
+        }
+    }
+    Ok(())
+}
+
+fn check_agent(plan: &HostPlan) -> anyhow::Result<()> {
+    if plan.is_configured(ServerKind::Agent) {
+        return Ok(());
+    }
+    ensure_empty(plan, ServerKind::Agent)?;
+
+    for finding in tepui_agent::check_host(&plan.work_dir(ServerKind::Agent)) {
+        match finding.status {
+            FindingStatus::Passed => {}
+            FindingStatus::Degraded if finding.name == OPEN_FILES_CHECK && !plan.flags.no_systemd => {}
+            FindingStatus::Degraded => {
+                output::print_status(&format!("warning: {}: {}", finding.name, finding.advice))
+            }
+            FindingStatus::Failed => {
+                bail!("this host cannot run an agent: {}", finding.advice.replace("--work-dir", "--data-dir"))
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a work directory has files, which belong to a server that was set up in another way.
+pub(super) fn ensure_empty(plan: &HostPlan, kind: ServerKind) -> anyhow::Result<()> {
+    let dir = plan.work_dir(kind);
+    if !dir.exists() {
+        return Ok(());
+    }
+
+    for entry in dir.read_dir().with_context(|| format!("list {}", dir.display()))? {
+        ensure!(
+            entry?.file_name() == "lost+found",
+            "{} is not empty, but {} has no [{kind}]; move the directory away or choose another --data-dir",
+            dir.display(),
+            plan.settings_file().display()
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,148 @@
+//! `tepui cluster`: sets up the hosts of a secure cluster, with one command on each.
+//!
+//! Every step first looks at what the host has, so repeating a command completes an interrupted one.
+
+mod admission;
+mod bootstrap;
+mod checks;
+mod enroll;
+mod flags;
+mod install;
+mod invite;
+mod plan;
+mod service;
+#[cfg(test)]
+mod tests;
+mod units;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use tepui_tls::JoinToken;
+
+use self::flags::{HostFlags, parse_address};
+use self::invite::InviteFlags;
+use self::plan::{HostPlan, ServerKind};
+use crate::args::ClientArgs;
+use crate::output;
+
+/// Flags of `tepui cluster`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    command: ClusterCommand,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum ClusterCommand {
+    /// Create a secure cluster with a master and an agent on this host, and print what to run on the others.
+    #[command(after_help = "Examples:
+  sudo tepui cluster init
+  sudo tepui cluster init --ip 10.0.0.1 --data-dir /srv/tepui --dry-run")]
+    Init {
+        #[command(flatten)]
+        invite: InviteFlags,
+        #[command(flatten)]
+        host: HostFlags,
+    },
+    /// Add this host to a secure cluster, with a master and an agent.
+    Join(JoinArgs),
+    /// Print the commands for further hosts, with new tokens.
+    #[command(after_help = "Example:\n  tepui cluster invite --new-masters 0 --ttl 10m")]
+    Invite {
+        #[command(flatten)]
+        invite: InviteFlags,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  sudo tepui cluster join 10.0.0.1 --token tepui1.…
+  sudo tepui cluster join 10.0.0.1 --agent-only --token-file agent.token")]
+struct JoinArgs {
+    /// API address of a master, as HOST or HOST:PORT.
+    #[arg(value_parser = parse_address)]
+    address: String,
+    /// Token from `tepui cluster init` or `tepui cluster invite`. Other users of this host can see it.
+    #[arg(long, required_unless_present = "token_file")]
+    token: Option<String>,
+    /// File with the token.
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// Set up no master on this host.
+    #[arg(long, conflicts_with = "master_only")]
+    agent_only: bool,
+    #[command(flatten)]
+    host: HostFlags,
+}
+
+pub(crate) async fn run(args: ClusterArgs) -> anyhow::Result<ExitCode> {
+    match args.command {
+        ClusterCommand::Init { invite, host } => Box::pin(init(&host, &invite)).await?,
+        ClusterCommand::Join(args) => Box::pin(join(&args)).await?,
+        ClusterCommand::Invite { invite, client } => {
+            let invitation = invite::create(&client.client()?, &invite).await?;
+            output::print(client.output, &invitation, || invitation.render(None))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<()> {
+    let plan = HostPlan::read(flags, None, flags.servers())?;
+    checks::check_host(&plan)?;
+    let needs_bootstrap = bootstrap::is_needed(&plan)?;
+    let installation = install::Installation::prepare(&plan)?;
+    if flags.dry_run {
+        return output::print_text(&installation.describe());
+    }
+
+    let _lock = installation.begin()?;
+    if needs_bootstrap {
+        Box::pin(bootstrap::create_cluster(&plan)).await?;
+    }
+    installation.finish(needs_bootstrap)?;
+    bootstrap::remove_marker(&plan)?;
+
+    let admin = enroll::start_master(&plan, None).await?;
+    enroll::start_own_agent(&plan, &admin).await?;
+    let invitation = invite::create(&enroll::connect(&plan, &admin)?, invite_flags).await?;
+
+    output::print_status(&format!(
+        "Keep a copy of {}/security/sealing.key: restoring a backup needs it.\n",
+        plan.work_dir(ServerKind::Master).display()
+    ));
+    output::print_text(&invitation.render(flags.raft_profile.as_deref()))
+}
+
+async fn join(args: &JoinArgs) -> anyhow::Result<()> {
+    let token = match &args.token_file {
+        Some(path) => JoinToken::read(path)?,
+        None => JoinToken::parse(args.token.as_deref().context("missing --token")?)?,
+    };
+    let servers = if args.agent_only { vec![ServerKind::Agent] } else { args.host.servers() };
+
+    let plan = HostPlan::read(&args.host, Some(&args.address), servers)?;
+    checks::check_host(&plan)?;
+    admission::check_join(&plan, &args.address, &token).await?;
+    let installation = install::Installation::prepare(&plan)?;
+    if args.host.dry_run {
+        return output::print_text(&installation.describe());
+    }
+
+    let _lock = installation.begin()?;
+    installation.finish(false)?;
+
+    if args.agent_only {
+        enroll::start_agent(&plan, &args.address, &token).await?;
+    } else {
+        let admin = enroll::start_master(&plan, Some(&token)).await?;
+        admission::ensure_same_cluster(&args.address, &admin.ca_cert).await?;
+        enroll::start_own_agent(&plan, &admin).await?;
+    }
+    output::print_status("This host has joined. `tepui status` on a master's host shows the cluster.");
+    Ok(())
+}

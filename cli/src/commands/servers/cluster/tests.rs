@@ -1,0 +1,135 @@
+//! Tests of the plan, the units and the guards of `tepui cluster`.
+
+use std::fs;
+use std::path::Path;
+
+use clap::Parser;
+
+use super::checks::{find_missing_mount, resolve_links};
+use super::flags::{HostFlags, parse_address, parse_dir};
+use super::plan::{HostPlan, ServerKind};
+use super::{bootstrap, units};
+
+const CONTACT: Option<&str> = Some("192.0.2.1:5050");
+
+#[derive(Parser)]
+struct TestCommand {
+    #[command(flatten)]
+    host: HostFlags,
+}
+
+fn plan(flags: &str, contact: Option<&str>, stored: &str) -> anyhow::Result<HostPlan> {
+    let flags = TestCommand::try_parse_from(format!("test {flags}").split_whitespace())?.host;
+    HostPlan::new(&flags, contact, flags.servers(), stored.to_owned(), &|| Ok([192, 0, 2, 7].into()))
+}
+
+#[test]
+fn a_repeated_command_takes_omitted_flags_from_the_settings() {
+    for contact in [None, CONTACT] {
+        let first = plan("--ip fd00::2 --data-dir /srv/data/ --port 7 --agent-port 8", contact, "").unwrap();
+        let stored = first.render_new_settings() + "attributes = 'rack:a' # Added later.\n";
+        assert!(!stored.contains("bootstrap"), "{stored}");
+
+        for stored in [format!("\u{feff}{}", stored.replace('\n', "\r\n")), stored] {
+            let second = plan("", contact, &stored).unwrap();
+            assert_eq!(second.address(ServerKind::Agent).to_string(), "[fd00::2]:8");
+            assert_eq!(second.work_dir(ServerKind::Master), Path::new("/srv/data/master"));
+            assert_eq!(second.render_new_settings(), "");
+        }
+    }
+}
+
+#[test]
+fn only_missing_tables_are_added() {
+    let packaged = include_str!("../../../../debian/tepui.toml");
+    let master = plan("--master-only", CONTACT, packaged).unwrap().render_new_settings();
+    let added = plan("", Some("192.0.2.3:5050"), &master).unwrap().render_new_settings();
+
+    let added: toml::Table = added.parse().unwrap();
+    assert_eq!(added.len(), 1);
+    assert_eq!(added["agent"]["masters"].as_str(), Some("192.0.2.3:5050,192.0.2.7:5050"));
+}
+
+#[test]
+fn a_command_that_contradicts_the_host_is_refused() {
+    let first = plan("", None, "").unwrap().render_new_settings();
+    let joined = plan("", CONTACT, "").unwrap().render_new_settings();
+    let plain = first.replace("secure = true", "");
+
+    for (flags, contact, stored, expected) in [
+        ("--port 7", None, first.as_str(), "master.port is 5050, not 7"),
+        ("--data-dir /srv", CONTACT, joined.as_str(), "master.work_dir is"),
+        ("", CONTACT, first.as_str(), "has created a cluster"),
+        ("", None, joined.as_str(), "set up to join"),
+        ("", None, "[agent]", "set up to join"),
+        ("", None, plain.as_str(), "master.secure is unset"),
+        ("", None, "[master]\nbootstrap = true", "master.bootstrap"),
+        ("", None, "[master", "parse /etc/tepui/tepui.toml"),
+        ("--ip 0.0.0.0", None, "", "set --ip"),
+        ("--ip 127.0.0.1", CONTACT, "", "set another --ip"),
+    ] {
+        let error = format!("{:#}", plan(flags, contact, stored).unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_an_empty_host_or_an_interrupted_command_bootstraps() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = format!("--data-dir {}", dir.path().display());
+    let new = plan(&flags, None, "").unwrap();
+    let moved = plan(&format!("{flags} --port 7"), None, "").unwrap();
+    let configured = plan(&flags, None, &new.render_new_settings()).unwrap();
+
+    fs::create_dir_all(dir.path().join("master/lost+found")).unwrap();
+    assert!(bootstrap::is_needed(&new).unwrap());
+    assert!(bootstrap::is_needed(&configured).is_err(), "the disk is lost");
+
+    tepui_tls::write_private(&new.security_file(ServerKind::Master), b"{}").unwrap();
+    assert!(bootstrap::is_needed(&new).is_err(), "the data is another master's");
+
+    fs::write(dir.path().join("unfinished-init"), "--ip 192.0.2.7 --port 5050 --peer-port 5060").unwrap();
+    assert!(bootstrap::is_needed(&new).unwrap());
+    assert!(bootstrap::is_needed(&moved).is_err());
+    assert!(!bootstrap::is_needed(&configured).unwrap());
+}
+
+#[test]
+fn units_wait_for_the_mount_behind_a_symlink() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().canonicalize().unwrap();
+    fs::create_dir(dir.join("disk")).unwrap();
+    std::os::unix::fs::symlink("disk", dir.join("link")).unwrap();
+    let work_dir = resolve_links(&dir.join("link/new/work"));
+
+    for kind in [ServerKind::Master, ServerKind::Agent] {
+        let text = units::render_drop_in(kind, &work_dir, Path::new("/etc/t.toml")).unwrap();
+        assert!(text.contains(&format!("RequiresMountsFor={}/disk/new/work ", dir.display())), "{text}");
+        assert_eq!(text.contains("ReadWritePaths"), kind == ServerKind::Master);
+        assert!(units::render_unit(kind, "/opt/tepui").contains(&format!("\nExecStart=/opt/tepui {kind}\n")));
+    }
+}
+
+#[test]
+fn a_listed_disk_must_be_mounted() {
+    let fstab = "/dev/a / ext4\n#/dev/b /old ext4\nUUID=1\t/srv/ xfs defaults\n/dev/c none swap\n";
+    assert_eq!(find_missing_mount(Path::new("/srv/master"), fstab, ""), Some(Path::new("/srv")));
+    for (dir, mounts) in [("/srv/master", "/dev/d /srv xfs rw"), ("/srv2/master", ""), ("/old/master", "")] {
+        assert_eq!(find_missing_mount(Path::new(dir), fstab, mounts), None, "{dir}");
+    }
+}
+
+#[test]
+fn addresses_get_a_port_and_text_with_another_meaning_is_refused() {
+    for (text, address) in
+        [("m1", "m1:5050"), ("https://m1:7/", "m1:7"), ("fd00::1", "[fd00::1]:5050"), ("[::1]:7", "[::1]:7")]
+    {
+        assert_eq!(parse_address(text).unwrap(), address);
+    }
+    for text in ["", "a,b", "a:b", "a:70000", "u@a", "http://a", "a/b", "$(a)"] {
+        assert!(parse_address(text).is_err(), "{text}");
+    }
+    for text in ["", "/a b", "/a%n", "/a\nUser=root", "/a/../b", "/$a"] {
+        assert!(parse_dir(text).is_err(), "{text}");
+    }
+}

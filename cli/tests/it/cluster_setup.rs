@@ -1,0 +1,91 @@
+//! Test of `tepui cluster` without systemd. `.ci/systemd` tries it with systemd.
+
+use std::path::Path;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tepui::cluster::find_processes;
+use tepui_testkit::{CommandOutput, reserve_port, run_command};
+
+/// The directories and ports of one host.
+struct TestHost {
+    dir: tempfile::TempDir,
+    flags: String,
+}
+
+impl TestHost {
+    fn new() -> anyhow::Result<Self> {
+        let flags = format!(
+            "--no-systemd --config-dir etc --data-dir data --ip 127.0.0.1 \
+             --port {} --peer-port {} --agent-port {}",
+            reserve_port(),
+            reserve_port(),
+            reserve_port()
+        );
+        Ok(Self { dir: tempfile::tempdir_in(std::env::temp_dir().canonicalize()?)?, flags })
+    }
+
+    fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    async fn run(&self, line: &str) -> anyhow::Result<CommandOutput> {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_tepui"));
+        command.args(line.split_whitespace()).current_dir(self.path());
+        command.env_clear().env("TEPUI_CLIENT_FILE", self.path().join("client.toml"));
+        run_command(&mut command).await
+    }
+
+    async fn set_up(&self, line: &str) -> anyhow::Result<CommandOutput> {
+        self.run(&format!("{line} {}", self.flags)).await
+    }
+}
+
+impl Drop for TestHost {
+    fn drop(&mut self) {
+        let settings_file = self.path().join("etc/tepui.toml");
+        for pid in find_processes(&[("TEPUI_CONFIG", settings_file.as_path())]) {
+            let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+#[tokio::test]
+async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Result<()> {
+    let hosts = [TestHost::new()?, TestHost::new()?, TestHost::new()?, TestHost::new()?];
+    let [first, second, third, worker] = &hosts;
+
+    first.set_up("cluster init --dry-run").await?.ensure_success()?;
+    assert_eq!(first.path().read_dir()?.count(), 0);
+
+    let printed = first.set_up("cluster init --master-only --raft-profile wan").await?.ensure_success()?;
+    let commands: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix("    tepui ")).collect();
+    let [join_master, join_agent] = commands[..] else { panic!("{printed}") };
+
+    let refused = second.set_up(&join_agent.replace("--agent-only", "")).await?.ensure_failure()?;
+    assert!(refused.stderr.contains("is for agents"), "{refused}");
+    assert_eq!(second.path().read_dir()?.count(), 0);
+
+    second.set_up(join_master).await?.ensure_success()?;
+    third.set_up(&format!("{join_master} --master-only")).await?.ensure_success()?;
+    let refused = worker.set_up(&format!("{join_master} --master-only")).await?.ensure_failure()?;
+    assert!(refused.stderr.contains("has been used"), "{refused}");
+    worker.set_up(join_agent).await?.ensure_success()?;
+
+    for (host, line) in [(first, "cluster init --master-only"), (second, join_master), (worker, join_agent)] {
+        let repeated = host.set_up(line).await?.ensure_exit_code(0)?;
+        assert!(
+            ["wrote ", "started ", "added "].iter().all(|change| !repeated.stderr.contains(change)),
+            "{repeated}"
+        );
+        for file in ["etc/master.token", "etc/agent.token", "data/unfinished-init"] {
+            assert!(!host.path().join(file).exists(), "{file}");
+        }
+    }
+
+    let status = third.run("security status --output json").await?.ensure_success()?;
+    let status: serde_json::Value = serde_json::from_str(&status)?;
+    assert_eq!(status["mode"], "strict");
+    assert_eq!(status["hosts"].as_array().map(Vec::len), Some(2), "{status}");
+    Ok(())
+}
