@@ -22,7 +22,8 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 8   atomic batches of register writes; larger and retained scopes
 /// 9   terminated drivers that can resume are evicted last; typed outcomes of drivers
 /// 10  preemption; teams; policies and usage of roles; silent agents; containers of drivers; child drivers
-/// 11  resumable drivers are never evicted; volumes and WALs hold a retirement; rotation of the sealing key; webhooks
+/// 11  resumable drivers are never evicted; volumes and WALs hold a retirement; rotation of the sealing key; webhooks;
+///     register writes as deltas
 /// ```
 pub const FEATURE_LEVEL: u32 = 11;
 
@@ -156,6 +157,7 @@ impl Operation {
             Operation::FastReregisterAgents(_) => FAST_REREGISTER_LEVEL,
             Operation::StateDelete(_) => REGISTER_ACCESS_LEVEL,
             Operation::StateBatch(_) => REGISTER_BATCH_LEVEL,
+            Operation::StatePatch(_) => DURABILITY_LEVEL,
             Operation::RenewLease(_) => EXCLUSIVE_LEVEL,
             Operation::ChangeSecurity(_) | Operation::SetSecret(_) => SECURITY_LEVEL,
         }

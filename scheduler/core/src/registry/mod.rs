@@ -44,6 +44,8 @@ pub use derived::amounts::unallocated;
 pub use derived::charges::{AgentCharges, Client, role_of};
 pub use derived::held::{HeldAmounts, HeldByRole};
 pub use encoding::codec::{CodecError, decode_envelope, encode_envelope};
+pub use encoding::delta::ValueDelta;
+pub use encoding::patch::StatePatch;
 pub use encoding::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 pub use fleet::*;
 pub use invariants::InvariantChecker;

@@ -10,6 +10,7 @@ use tepui_proto::v1;
 use tepui_proto::v1::scheduler::OfferConstraints;
 
 use super::consistency_check::ConsistencyCheck;
+use super::encoding::patch::StatePatch;
 use super::lineage::{Bootstrap, RaiseLevel};
 use super::route_claims::ClaimRoutes;
 use super::security::{ChangeSecurity, SecretRecord};
@@ -48,7 +49,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101, 120, 121, 122, 123, 129, 130, 140, 141"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 99, 100, 101, 120, 121, 122, 123, 129, 130, 140, 141"
     )]
     pub operation: Option<Operation>,
 }
@@ -152,6 +153,8 @@ pub enum Operation {
     RenewLease(RenewLease),
     #[prost(message, tag = "98")]
     StateBatch(StateBatch),
+    #[prost(message, tag = "99")]
+    StatePatch(StatePatch),
     #[prost(message, tag = "100")]
     ChangeSecurity(ChangeSecurity),
     /// Stores a secret, or deletes it if its sealed value is empty.

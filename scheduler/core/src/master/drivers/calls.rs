@@ -203,7 +203,7 @@ impl Supervisor {
         }
         let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
 
-        let operation = StateCas {
+        let write = StateCas {
             scope: call.scope().to_owned(),
             key: call.key().to_owned(),
             expected_version: call.expected_version(),
@@ -211,9 +211,10 @@ impl Supervisor {
             token_sha256,
             value: call.value.unwrap_or_default(),
         };
-        let name = operation.scope.clone();
+        let name = write.scope.clone();
+        let operation = write.into_operation(cx.registry);
         let tag = ProposalTag::RegisterWrite { request, name, response_type: response::Type::StateCas };
-        cx.requests.push(Request::Propose { operation: Operation::StateCas(operation), tag });
+        cx.requests.push(Request::Propose { operation, tag });
     }
 
     pub(crate) fn state_delete(

@@ -110,6 +110,7 @@ impl ApplyContext<'_> {
             Operation::LaunchDriver(launch) => self.launch_driver(launch),
             Operation::ObserveDriver(observe) => self.observe_driver(observe),
             Operation::StateCas(cas) => self.state_cas(cas),
+            Operation::StatePatch(patch) => self.state_patch(patch),
             Operation::StateBatch(batch) => self.state_batch(batch),
             Operation::StateDelete(delete) => self.state_delete(delete),
             Operation::RenewLease(renew) => self.renew_lease(renew),

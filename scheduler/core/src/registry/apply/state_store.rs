@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::ApplyContext;
 use crate::digest::sha256;
+use crate::registry::encoding::patch::StatePatch;
 use crate::registry::outcome::{CasResult, Change, Outcome, RejectReason};
 use crate::registry::records::{DriverRecord, RegisterRecord};
 use crate::registry::supervision::{StateBatch, StateCas, StateDelete};
@@ -24,6 +26,25 @@ pub const MAX_KEY_BYTES: usize = 255;
 
 impl ApplyContext<'_> {
     pub(super) fn state_cas(&mut self, cas: &StateCas) -> Result<Outcome, RejectReason> {
+        self.write_register(cas, sha256(&cas.value), |_| Some(cas.value.clone()))
+    }
+
+    pub(super) fn state_patch(&mut self, patch: &StatePatch) -> Result<Outcome, RejectReason> {
+        // A slice would keep the whole log entry in memory.
+        let hash = Bytes::copy_from_slice(&patch.value_sha256);
+        self.write_register(&patch.write, hash, |old| {
+            let base = old.filter(|old| old.value_sha256 == patch.base_sha256)?;
+            patch.delta.apply(&base.value, MAX_REGISTER_BYTES).map(Bytes::from)
+        })
+    }
+
+    /// `build_value` gets the register at the expected version, and returns the value that has `hash`.
+    fn write_register(
+        &mut self,
+        cas: &StateCas,
+        hash: Bytes,
+        build_value: impl FnOnce(Option<&RegisterRecord>) -> Option<Bytes>,
+    ) -> Result<Outcome, RejectReason> {
         let driver = self.tables.drivers.get(cas.scope.as_str()).ok_or(RejectReason::UnknownDriver)?.clone();
         if cas.key.is_empty() || cas.key.len() > MAX_KEY_BYTES || cas.value.len() > MAX_REGISTER_BYTES {
             return Err(RejectReason::Malformed);
@@ -39,7 +60,6 @@ impl ApplyContext<'_> {
             return Ok(outcome(CasResult::Fenced, version));
         }
 
-        let hash = sha256(&cas.value);
         if let Some(old) = &old
             && old.expected_version.or(old.version.checked_sub(1)) == Some(cas.expected_version)
             && old.generation == cas.generation
@@ -52,9 +72,11 @@ impl ApplyContext<'_> {
             return Ok(outcome(CasResult::Conflict, version));
         }
 
+        let value = build_value(old.as_deref()).ok_or(RejectReason::Malformed)?;
+
         // The limits are the last check, because recording the scope's new size is the first change.
         if driver.scope.is_some() || driver.max_registers().is_some() {
-            let scope = Some(self.tables.scope_after_writes(&driver, &[(&cas.key, Some(&cas.value))])?);
+            let scope = Some(self.tables.scope_after_writes(&driver, &[(&cas.key, Some(&value))])?);
             self.put_driver(DriverRecord { scope, ..DriverRecord::clone(&driver) });
         } else if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
             return Err(RejectReason::TooMany);
@@ -74,7 +96,7 @@ impl ApplyContext<'_> {
                 expected_version: (base != version).then_some(version),
                 generation: cas.generation,
                 value_sha256: hash,
-                value: cas.value.clone(),
+                value,
                 written_wall_ms: self.tables.wall_ms,
             }),
         );

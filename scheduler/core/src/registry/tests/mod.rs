@@ -12,6 +12,7 @@ mod frameworks;
 mod hosts;
 mod leadership;
 mod observe;
+mod patches;
 mod policies;
 mod replicas;
 mod security;

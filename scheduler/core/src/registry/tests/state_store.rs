@@ -9,7 +9,7 @@ use crate::ids::DRIVERS_FRAMEWORK;
 use crate::registry::{CasResult, MAX_REGISTER_BYTES, MAX_REGISTERS, MAX_TOMBSTONES, RejectReason};
 use crate::testing::driver_spec;
 
-fn setup() -> Fixture {
+pub(super) fn setup() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.agent("a", "cpus:4");
     fixture.apply(Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec("d", "cpus:1")) }));
@@ -17,7 +17,7 @@ fn setup() -> Fixture {
     fixture
 }
 
-fn launch(fixture: &mut Fixture, generation: u64) {
+pub(super) fn launch(fixture: &mut Fixture, generation: u64) {
     let task = format!("d.g{generation}");
     let outcome = fixture.apply(Operation::LaunchDriver(LaunchDriver {
         name: "d".to_owned(),
@@ -34,7 +34,7 @@ fn token(generation: u64) -> Bytes {
     format!("token-{generation}").into()
 }
 
-fn cas(expected_version: u64, generation: u64, value: &'static str) -> StateCas {
+pub(super) fn cas(expected_version: u64, generation: u64, value: &'static str) -> StateCas {
     StateCas {
         scope: "d".to_owned(),
         key: "k".to_owned(),

@@ -175,12 +175,14 @@ impl World {
             self.drivers[number].last_read = Some(known);
             return;
         };
+        // Padded values are logged as deltas, and the others whole.
+        let width: usize = if value % 8 < 4 { 0 } else { 256 };
         let call = operator::call::StateCas {
             scope: Some(DRIVER_NAME.to_owned()),
             key: Some(REGISTER_KEY.to_owned()),
             expected_version: Some(version),
             generation: Some(driver.generation),
-            value: Some((value + 1).to_string().into()),
+            value: Some(format!("{:0width$}", value + 1).into()),
         };
         let token = driver.token.clone();
         self.last_call_number += 1;
