@@ -22,9 +22,10 @@ pub(crate) fn read_verified(dir: &StorageLocation, reference: &FileRef) -> Resul
     read_and_verify(dir.open(&reference.name)?, dir, reference)
 }
 
-/// Reads and verifies a referenced file on a blocking thread.
+/// Reads and verifies a referenced file without blocking.
 pub(crate) async fn fetch_verified(dir: &StorageLocation, reference: FileRef) -> Result<Vec<u8>, FileFault> {
-    dir.run_blocking(move |dir| read_verified(dir, &reference)).await
+    let name = reference.name.clone();
+    dir.access_file(&name, move |dir, _| read_verified(dir, &reference)).await
 }
 
 /// Reads and verifies a file that is already open.

@@ -117,6 +117,21 @@ impl StorageLocation {
         self.backend().remove(&self.path, names)
     }
 
+    /// Like [`Self::run_blocking`], for work on one existing file. Output that is embedded in the register needs no
+    /// thread.
+    pub(crate) async fn access_file<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Self, &str) -> Result<T, FileFault> + Send + 'static,
+    ) -> Result<T, FileFault> {
+        if self.cluster().is_some_and(|cluster| cluster.is_in_memory(name)) {
+            return work(self, name);
+        }
+
+        let name = name.to_owned();
+        self.run_blocking(move |location| work(location, &name)).await
+    }
+
     /// Runs `work` on a blocking thread, so that it does not delay leases and connections.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,

@@ -23,8 +23,7 @@ pub(super) struct StagedReader<'a> {
 
 impl<'a> StagedReader<'a> {
     pub(super) async fn open(dir: &'a StorageLocation, expected: &'a OutputFile) -> Result<Self, FileFault> {
-        let name = expected.staged.clone();
-        let file = Some(dir.run_blocking(move |dir| dir.open(&name)).await?);
+        let file = Some(dir.access_file(&expected.staged, |dir, name| dir.open(name)).await?);
         Ok(Self { dir, expected, file, hash: Context::new(&SHA256), bytes_read: 0 })
     }
 
@@ -38,7 +37,7 @@ impl<'a> StagedReader<'a> {
         let failed = FileFault::io("read", &path);
         let (chunk, file) = self
             .dir
-            .run_blocking(move |_| {
+            .access_file(&self.expected.staged, move |_, _| {
                 let mut chunk = Vec::with_capacity(CHUNK_BYTES);
                 if let Some(file) = &mut file {
                     file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(failed)?;

@@ -56,6 +56,15 @@ struct Document<'a> {
     extension: &'a RegisterExtension,
 }
 
+/// Encodes a register, unless parts of it would have to be spilled.
+pub(crate) fn encode_whole(
+    register: &Register,
+    extension: &RegisterExtension,
+) -> Result<Option<Vec<u8>>, CodecError> {
+    let bytes = serde_json::to_vec(&Document { register, extension })?;
+    Ok((bytes.len() <= SPILL_ABOVE_BYTES).then_some(bytes))
+}
+
 /// Encodes a register. `spill` stores a part in the state directory.
 pub(crate) fn encode(
     register: &Register,

@@ -27,7 +27,7 @@ pub(crate) use absences::{
     WriterFields,
 };
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
-pub(crate) use codec::{decode, encode, list_spilled};
+pub(crate) use codec::{decode, encode, encode_whole, list_spilled};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
 pub(crate) use drift::{DriftFinding, DriftKind, MAX_DRIFT_FINDINGS};

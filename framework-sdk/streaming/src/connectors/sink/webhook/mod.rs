@@ -80,8 +80,7 @@ impl WebhookPublisher {
 
         let file = &register.committed.outputs[part];
         let key = format_key(register, part, &file.staged);
-        let name = file.staged.clone();
-        match self.staging.run_blocking(move |staging| staging.length(&name)).await {
+        match self.staging.access_file(&file.staged, |staging, name| staging.length(name)).await {
             Ok(0) => return Ok(()),
             Err(error) if register.finished && error.is_absent() => return Ok(()),
             // The read below reports any other error.
@@ -142,8 +141,7 @@ impl WebhookPublisher {
         }
 
         // If truncating fails, a new driver merely sends the part once more.
-        let name = file.staged.clone();
-        drop(self.staging.run_blocking(move |staging| staging.truncate(&name)).await);
+        drop(self.staging.access_file(&file.staged, |staging, name| staging.truncate(name)).await);
         Ok(())
     }
 

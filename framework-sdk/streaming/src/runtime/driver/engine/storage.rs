@@ -274,6 +274,13 @@ impl<S: RegisterStore> RegisterWriter<'_, S> {
         register: &Register,
         extension: &RegisterExtension,
     ) -> Result<(Vec<u8>, Vec<FileRef>), EngineError> {
+        // Encoding a small register takes less time than waking a thread.
+        if self.spilled.is_empty()
+            && let Some(bytes) = register::encode_whole(register, extension)?
+        {
+            return Ok((bytes, Vec::new()));
+        }
+
         let register = register.clone();
         let extension = extension.clone();
         let stored = self.spilled.to_vec();

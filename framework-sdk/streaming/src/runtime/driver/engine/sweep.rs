@@ -67,6 +67,10 @@ impl<S, X, P> Engine<S, X, P> {
 
         let checkpoint = self.setup.job.checkpoint.clone();
         let dirs = [self.sink.staging().clone(), checkpoint.state_dir()];
+        if !is_finished && dirs.iter().all(|dir| dir.cluster().is_some()) {
+            return;
+        }
+
         let swept = blocking(move || {
             if let Some((cluster, rules)) = checkpoint.cluster().zip(final_rules) {
                 cluster.retain(&checkpoint.path, &rules)?;

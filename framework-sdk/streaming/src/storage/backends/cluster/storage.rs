@@ -70,6 +70,8 @@ pub(crate) struct ClusterStorage {
     inherited_output: OnceLock<BTreeSet<String>>,
     /// The staged output that is in the register instead of the store: its encrypted content by name.
     embedded_output: Mutex<BTreeMap<String, String>>,
+    /// The store's secret, once a key has been derived from it.
+    secret: OnceLock<String>,
 }
 
 struct Connection {
@@ -121,6 +123,11 @@ impl ClusterStorage {
         *lock(&self.embedded_output) = files;
     }
 
+    /// Returns whether no access to the file with this name needs the masters.
+    pub(crate) fn is_in_memory(&self, name: &str) -> bool {
+        self.secret.get().is_some() && lock(&self.embedded_output).contains_key(name)
+    }
+
     fn read_embedded(&self, path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
         let Some(text) = lock(&self.embedded_output).get(name_of(path)).cloned() else { return Ok(None) };
         let key = self.derive_key(path)?;
@@ -133,8 +140,16 @@ impl ClusterStorage {
 
     /// Each file has its own key, because a busy job would exceed the safe number of random nonces for one.
     fn derive_key(&self, path: &Path) -> Result<SealingKey, FileFault> {
+        let secret = match self.secret.get() {
+            Some(secret) => secret,
+            None => {
+                let secret = self.read_secret(path)?;
+                self.secret.get_or_init(|| secret)
+            }
+        };
+
         let purpose = format!("embedded output {}", name_of(path));
-        Ok(SealingKey::derive(self.read_secret(path)?.as_bytes(), &purpose))
+        Ok(SealingKey::derive(secret.as_bytes(), &purpose))
     }
 
     /// Lists `dir` on every master. Any one of them may have the only intact copy of a file.
