@@ -138,9 +138,18 @@ impl RegisterClient {
 
     /// Returns the index of the last entry that the leader has applied. Its growth shows how busy the masters' log is.
     pub async fn log_index(&self) -> Result<u64, RegisterError> {
+        self.read_log_index(false).await
+    }
+
+    /// Like [`Self::log_index`], but saves a request to each follower. Around a failover, the index may be stale.
+    pub async fn estimate_log_index(&self) -> Result<u64, RegisterError> {
+        self.read_log_index(true).await
+    }
+
+    async fn read_log_index(&self, is_local: bool) -> Result<u64, RegisterError> {
         // Every read reports the index, and that of an absent register is small.
         let call = state_get(&self.scope, "log-index");
-        Ok(self.client.read_applied_index(&call, &self.token, self.deadline()).await?)
+        Ok(self.client.read_applied_index(&call, &self.token, is_local, self.deadline()).await?)
     }
 
     /// Lists registers by prefix; see [`RegisterReader::list`].

@@ -12,7 +12,7 @@ use super::client::{Client, OperatorError};
 use crate::leader_call::Repeat;
 use crate::tepui::operator::call::{self, Type};
 use crate::tepui::operator::{Call, Driver, DriverSpec, Response, RolePolicy, RolePolicyStatus, response};
-use crate::transport::{DRIVER_TOKEN, Request};
+use crate::transport::{DRIVER_TOKEN, LOCAL_READ, Request};
 
 pub(super) const PATH: &str = "/tepui/v1/operator";
 const APPLIED_INDEX: &str = "tepui-applied-index";
@@ -56,14 +56,20 @@ impl Client {
         Ok(self.decode(&response)?)
     }
 
-    /// Sends a read to the leader, and returns only the log index of the state that it has read.
+    /// Sends a read to the leader, and returns only the log index of the state that it has read. With `is_local`, the
+    /// master does not confirm that it leads.
     pub(crate) async fn read_applied_index(
         &self,
         call: &Call,
         driver_token: &str,
+        is_local: bool,
         deadline: Instant,
     ) -> Result<u64, OperatorError> {
-        let request = self.tepui_request(call).header(DRIVER_TOKEN, driver_token);
+        let mut request = self.tepui_request(call).header(DRIVER_TOKEN, driver_token);
+        if is_local {
+            request = request.header(LOCAL_READ, "local");
+        }
+
         let response = self.caller.open(&request, deadline).await?;
         let index = response.headers().get(APPLIED_INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
 

@@ -71,7 +71,11 @@ impl RegisterStore for MastersRegister {
 
     async fn read_log_index(&self) -> Option<u64> {
         let client = self.client.clone().retry_timeout(RETRY_INTERVAL);
-        client.log_index().await.inspect_err(|error| debug!(%error, "failed to read the log index")).ok()
+        client
+            .estimate_log_index()
+            .await
+            .inspect_err(|error| debug!(%error, "failed to read the log index"))
+            .ok()
     }
 }
 
