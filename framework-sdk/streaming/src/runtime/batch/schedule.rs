@@ -34,6 +34,9 @@ const MAX_POLL_STEPS: u32 = 5;
 const POLL_PAUSE_FACTOR: u32 = 20;
 /// A job is quiet once no batch has started for this time.
 const QUIET_TIME: Duration = Duration::from_millis(200);
+/// The same for a job whose pauses have recently been shorter than this. Recording a publication in each of them would
+/// double its writes.
+const STEADY_QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 200.0;
@@ -87,6 +90,8 @@ pub(crate) struct Schedule {
     started_at: Instant,
     /// When the last batch started.
     batch_at: Option<Instant>,
+    /// How long after that the job is quiet.
+    quiet_time: Duration,
     /// No scan starts before this time.
     earliest: Instant,
     /// Why the last scan was started.
@@ -104,6 +109,7 @@ impl Schedule {
             pace: starts_on_arrival.then(|| AdaptivePace::new(interval, now)),
             started_at: now,
             batch_at: None,
+            quiet_time: QUIET_TIME,
             earliest: now,
             wakeup: Wakeup::TimedOut,
             empty_polls: 0,
@@ -112,6 +118,13 @@ impl Schedule {
     }
 
     pub(crate) fn record_batch(&mut self, started_at: Instant, cost: BatchCost) {
+        let pause = self.batch_at.map_or(Duration::ZERO, |at| started_at - at);
+        if pause >= STEADY_QUIET_TIME {
+            self.quiet_time = QUIET_TIME;
+        } else if pause >= QUIET_TIME && !self.has_ticks() {
+            self.quiet_time = STEADY_QUIET_TIME;
+        }
+
         self.started_at = started_at;
         self.batch_at = Some(started_at);
         self.empty_polls = 0;
@@ -154,7 +167,7 @@ impl Schedule {
 
     /// Returns whether no batch has started for a while, so that none is likely to follow soon.
     pub(crate) fn is_quiet(&self, now: Instant) -> bool {
-        self.batch_at.is_none_or(|at| now >= at + QUIET_TIME)
+        self.batch_at.is_none_or(|at| now >= at + self.quiet_time)
     }
 
     /// Returns until when the driver waits for input, or `None` if it scans without waiting. `has_timer` says whether a
@@ -169,7 +182,7 @@ impl Schedule {
         }
 
         let wait = if has_timer() { self.interval.min(MAX_POLL_INTERVAL) } else { MAX_WAIT };
-        let quiet_at = self.batch_at.map(|at| at + QUIET_TIME).filter(|at| *at > self.started_at);
+        let quiet_at = self.batch_at.map(|at| at + self.quiet_time).filter(|at| *at > self.started_at);
         Some(quiet_at.map_or(now + wait, |at| at.min(now + wait)))
     }
 

@@ -159,6 +159,21 @@ fn timers_and_the_end_of_a_burst_shorten_the_wait() {
 }
 
 #[test]
+fn a_job_with_steady_input_is_quiet_only_after_a_longer_pause() {
+    let zero = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, zero);
+    for (batch_ms, quiet_ms) in [(0, 200), (50, 250), (400, 2400), (410, 2410), (2000, 4000), (4000, 4200)] {
+        schedule.record_batch(zero + ms(batch_ms), BatchCost::default());
+        let found = [quiet_ms - 1, quiet_ms].map(|at| schedule.is_quiet(zero + ms(at)));
+        assert_eq!(found, [false, true], "after the batch at {batch_ms} ms");
+    }
+
+    // The only empty scan follows the first batch.
+    let arrivals: Vec<_> = (0..30).map(|record| ms(333) * record).collect();
+    assert_eq!(simulate(SECOND, true, true, &arrivals, ms(10_000)).scans.len(), 31);
+}
+
+#[test]
 fn the_gap_grows_with_the_commit_time_and_the_state_up_to_the_interval() {
     for (commit_ms, state_mib, expected_ms) in
         [(1, 0, 10), (20, 0, 60), (5000, 0, 1000), (1, 4, 100), (1, 4000, 1000)]
