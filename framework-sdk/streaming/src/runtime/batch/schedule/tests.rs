@@ -240,11 +240,11 @@ fn share_log(count: u32, other_rate: u64, commit_time: Duration) -> (Vec<Duratio
 #[test]
 fn busy_jobs_share_the_budget_of_the_log_equally() {
     for (count, other_rate, gap_ms, rate) in [
-        (1, 0, 20, 100),
-        (2, 0, 30, 133),
-        (10, 0, 110, 182),
-        (200, 0, 1000, 400),
-        (1, 100, 40, 50),
+        (1, 0, 15, 133),
+        (2, 0, 20, 200),
+        (10, 0, 60, 333),
+        (400, 0, 1000, 800),
+        (1, 200, 30, 67),
         (1, 900, 1000, 2),
     ] {
         let (gaps, found_rate) = share_log(count, other_rate, ms(1));
@@ -255,8 +255,8 @@ fn busy_jobs_share_the_budget_of_the_log_equally() {
 
 #[test]
 fn slow_commits_shrink_the_budget_of_the_log() {
-    // Each job adds the time of two commits of ten jobs to the shortest gap.
-    let (gaps, rate) = share_log(10, 0, ms(20));
+    // Each job adds a quarter of the time of two commits of ten jobs to the shortest gap.
+    let (gaps, rate) = share_log(10, 0, ms(80));
     assert!(gaps.iter().all(|gap| gap.abs_diff(ms(410)) <= ms(82)), "{gaps:?}");
     assert!(rate.abs_diff(48) <= 5, "{rate} entries a second");
 }
