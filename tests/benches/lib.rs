@@ -5,6 +5,7 @@
 
 mod cluster;
 mod cpu_time;
+mod etcd;
 mod masters;
 mod memory;
 mod meter;
@@ -34,7 +35,7 @@ pub struct Settings {
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
-    /// Cases of `workloads`, `latency`, `idle`, `broken-hosts` or `short-tasks`; by default all.
+    /// Cases of `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts` or `short-tasks`; by default all.
     pub only: Vec<String>,
     /// Rows of `workloads`; 4 million by default.
     pub rows: Option<std::num::NonZeroU64>,
@@ -57,7 +58,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 50] = [
+pub const BENCHMARKS: [(&str, &str); 52] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -92,6 +93,8 @@ pub const BENCHMARKS: [(&str, &str); 50] = [
     ("latency", "latency"),
     ("idle", "idle"),
     ("many-streams", "many-streams"),
+    ("light-streams", "light-streams"),
+    ("master-growth", "master-growth"),
     ("jobs", "jobs"),
     ("short-tasks", "short-tasks"),
     ("job-memory", "job-memory"),
@@ -161,6 +164,8 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "latency" => Box::pin(streaming::latency::measure_latency(settings)).await?,
         "idle" => Box::pin(streaming::latency::measure_idle(settings)).await?,
         "many-streams" => Box::pin(streaming::latency::measure_many_streams(settings)).await?,
+        "light-streams" => Box::pin(streaming::latency::measure_light_streams(settings)).await?,
+        "master-growth" => Box::pin(streaming::latency::measure_master_growth(settings)).await?,
         "short-tasks" => Box::pin(scheduling::short_tasks::compare(settings)).await?,
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
         "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,

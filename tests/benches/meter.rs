@@ -100,6 +100,11 @@ impl Memory {
     }
 }
 
+/// Returns the bytes that the processes marked with `marker` have written to disks so far.
+pub(super) fn sum_written_bytes(marker: &Path) -> f64 {
+    list_group(marker).keys().filter_map(|&pid| read_counter(pid, "io", "write_bytes:")).sum()
+}
+
 /// Returns the number after `label` in a file of a process in `/proc`.
 pub(super) fn read_counter(pid: i32, file: &str, label: &str) -> Option<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;

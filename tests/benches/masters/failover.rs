@@ -3,8 +3,6 @@
 //!
 //! The write is a compare-and-set that returns OK. A 202 response would not prove that anything was committed.
 
-mod etcd;
-
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -20,6 +18,7 @@ use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
 use tepui_tls::Tls;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 
+use crate::etcd::{EtcdCluster, EtcdTimers};
 use crate::{Figure, Settings};
 
 const DRIVER_NAME: &str = "bench";
@@ -158,7 +157,8 @@ pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Ve
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings, secure).await?;
     let program = (!secure && !settings.short).then(|| find_program("etcd")).flatten();
-    let mut etcd = program.map(|program| etcd::EtcdCluster::start(program, bench.dir.path())).transpose()?;
+    let mut etcd =
+        program.map(|program| EtcdCluster::start(program, bench.dir.path(), EtcdTimers::Fast)).transpose()?;
     let (mut samples, mut etcd_samples) = (Vec::new(), Vec::new());
     for _round in 0..if settings.short { 3 } else { 100 } {
         if let Some(etcd) = &mut etcd {

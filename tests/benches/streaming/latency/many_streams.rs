@@ -19,7 +19,7 @@ const STREAMS: u64 = 100;
 /// For each stream.
 const RECORDS_PER_SECOND: usize = 3;
 /// Each agent can hold an executor and the driver of every stream. They use a small part of what they reserve.
-const AGENT_RESOURCES: &str = "cpus:128;mem:32768";
+pub(super) const AGENT_RESOURCES: &str = "cpus:128;mem:32768";
 /// The streams that start at the same time.
 const START_GROUP: usize = 10;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,20 +45,31 @@ async fn run_round(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures =
         Vec::from(Figure::percentiles(ID, "an operator's write without streams", ["", ""], writes_ms));
 
-    let client = create_http_client()?;
     let streams = if settings.short { 5 } else { STREAMS };
-    let mut senders: Vec<Sender> =
-        (0..streams).map(|index| Sender::new(index, Input::http(&cluster, &client))).collect();
-    for group in senders.chunks_mut(START_GROUP) {
-        for sender in group.iter() {
-            submit(settings, &cluster, sender, &webhook, "").await?;
-        }
-        pass_one_record(group, &mut webhook).await.context("start the streams")?;
-    }
+    let mut senders = Box::pin(start_streams(settings, &cluster, &mut webhook, streams)).await?;
 
     figures.extend(Box::pin(measure_busy_phase(settings, &cluster, &mut senders, &mut webhook)).await?);
     pass_one_record(&mut senders, &mut webhook).await?;
     Ok(figures)
+}
+
+/// Starts streams from HTTP to `webhook`, and returns their senders once each has passed a record.
+pub(super) async fn start_streams(
+    settings: &Settings,
+    cluster: &BenchCluster,
+    webhook: &mut Webhook,
+    streams: u64,
+) -> anyhow::Result<Vec<Sender>> {
+    let client = create_http_client()?;
+    let mut senders: Vec<Sender> =
+        (0..streams).map(|index| Sender::new(index, Input::http(cluster, &client))).collect();
+    for group in senders.chunks_mut(START_GROUP) {
+        for sender in group.iter() {
+            submit(settings, cluster, sender, &*webhook, "").await?;
+        }
+        pass_one_record(group, webhook).await.context("start the streams")?;
+    }
+    Ok(senders)
 }
 
 async fn measure_busy_phase(

@@ -3,7 +3,9 @@
 //! Every case has a new cluster of three masters and two agents. CPU time and memory are those of the whole cluster,
 //! without the sender and the sink's server.
 
+mod light_streams;
 mod many_streams;
+mod master_growth;
 mod old_files;
 mod outputs;
 mod postgres;
@@ -15,7 +17,9 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
+pub(crate) use self::light_streams::measure_light_streams;
 pub(crate) use self::many_streams::measure_many_streams;
+pub(crate) use self::master_growth::measure_master_growth;
 pub(crate) use self::old_files::measure_old_files;
 use self::outputs::{FileOutput, KafkaOutput, Output, Webhook};
 use self::postgres::PostgresOutput;

@@ -94,14 +94,8 @@ impl Sender {
         count: usize,
         duration: Duration,
     ) -> anyhow::Result<Vec<(u64, Instant)>> {
-        // Given their number, the times of a Poisson process are uniform and independent.
-        let started_at = Instant::now();
-        let mut times: Vec<Instant> =
-            (0..count).map(|_| started_at + duration.mul_f64(rand::random())).collect();
-        times.sort_unstable();
-
         let mut sent = Vec::new();
-        for due_at in times {
+        for due_at in draw_times(count, duration) {
             tokio::time::sleep_until(due_at.into()).await;
             self.last_record += 1;
             Box::pin(self.send(self.last_record)).await?;
@@ -153,6 +147,14 @@ impl HttpInput {
         let endpoints: Value = self.client.get(url).send().await?.error_for_status()?.json().await?;
         endpoints[0]["port"].as_u64().context("it has no receiver")
     }
+}
+
+/// Returns the times of a Poisson process that starts now. Given their number, they are uniform and independent.
+pub(super) fn draw_times(count: usize, duration: Duration) -> Vec<Instant> {
+    let started_at = Instant::now();
+    let mut times: Vec<Instant> = (0..count).map(|_| started_at + duration.mul_f64(rand::random())).collect();
+    times.sort_unstable();
+    times
 }
 
 fn encode(record: u64) -> String {

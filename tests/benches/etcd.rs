@@ -1,18 +1,28 @@
-//! An etcd cluster on loopback for comparison: three members, with pre-vote and timers like Tepui's defaults.
+//! An etcd cluster of three members on loopback, for comparison. Its directory marks its processes for a meter.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use tepui::cluster::Process;
+use tepui::cluster::{CLUSTER_VARIABLE, Process};
 use tepui_testkit::reserve_port;
 use tepui_tests::harness::{WAIT_TIMEOUT, eventually};
+
+#[derive(Clone, Copy)]
+pub(super) enum EtcdTimers {
+    Default,
+    /// Pre-vote, and timers like Tepui's defaults.
+    Fast,
+}
 
 pub(super) struct EtcdCluster {
     program: PathBuf,
     dir: PathBuf,
+    timers: EtcdTimers,
     /// The client and peer URLs of each member.
     urls: [[String; 2]; 3],
     processes: Vec<Process>,
@@ -20,11 +30,11 @@ pub(super) struct EtcdCluster {
 }
 
 impl EtcdCluster {
-    pub(super) fn start(program: PathBuf, dir: &Path) -> Result<Self> {
+    pub(super) fn start(program: PathBuf, dir: &Path, timers: EtcdTimers) -> Result<Self> {
         let urls = [(); 3].map(|()| [(); 2].map(|()| format!("http://127.0.0.1:{}", reserve_port())));
         // A follower forwards a write to the dead leader and waits for seconds, so the client must give up early.
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_millis(20)).build()?;
-        let mut cluster = Self { program, dir: dir.to_owned(), urls, processes: Vec::new(), http };
+        let mut cluster = Self { program, dir: dir.to_owned(), timers, urls, processes: Vec::new(), http };
         for member in 0..3 {
             cluster.processes.push(cluster.start_member(member)?);
         }
@@ -58,17 +68,31 @@ impl EtcdCluster {
         Ok(elapsed.as_secs_f64() * 1_000.0)
     }
 
+    /// Stores `text` as a key and its value, through the first member.
+    pub(super) async fn put(&self, text: &str) -> Result<()> {
+        let encoded = STANDARD.encode(text);
+        let request = self.http.post(format!("{}/v3/kv/put", self.urls[0][0])).timeout(WAIT_TIMEOUT);
+        let response = request.json(&json!({ "key": encoded, "value": encoded })).send().await?;
+        let _body = response.error_for_status()?.bytes().await?;
+        Ok(())
+    }
+
     fn start_member(&self, member: usize) -> Result<Process> {
         let ([client, peer], path) = (&self.urls[member], self.dir.join(format!("etcd-{member}")));
         let members = [0, 1, 2].map(|other| format!("{other}={}", self.urls[other][1])).join(",");
+        let timers = match self.timers {
+            EtcdTimers::Default => "",
+            EtcdTimers::Fast => "--pre-vote --heartbeat-interval=30 --election-timeout=150",
+        };
         let flags = format!(
-            "--pre-vote --heartbeat-interval=30 --election-timeout=150 --name={member} --initial-cluster={members} \
+            "{timers} --name={member} --initial-cluster={members} \
              --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} \
              --listen-client-urls={client} --advertise-client-urls={client}"
         );
-        let mut arguments: Vec<String> = flags.split(' ').map(str::to_owned).collect();
+        let mut arguments: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
         arguments.push(format!("--data-dir={}", path.display()));
-        Process::start(&self.program, &arguments, &[], File::create(path.with_extension("log"))?)
+        let environment = [(CLUSTER_VARIABLE, self.dir.display().to_string())];
+        Process::start(&self.program, &arguments, &environment, File::create(path.with_extension("log"))?)
     }
 
     async fn write(&self, member: usize) -> Option<Value> {
