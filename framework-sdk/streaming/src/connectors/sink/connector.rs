@@ -72,6 +72,11 @@ pub(crate) trait Publisher: Send + Sync {
         Ok(None)
     }
 
+    /// Returns whether the last batch has created a table in the target, which limits the rate of batches.
+    fn has_created_table(&self) -> bool {
+        false
+    }
+
     /// Returns what the job's status should say about the target.
     fn note(&self) -> Option<String> {
         None

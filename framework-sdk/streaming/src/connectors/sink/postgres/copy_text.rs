@@ -60,7 +60,7 @@ pub(crate) fn render_as_json(line: &str, columns: &[Column]) -> String {
 }
 
 /// Returns the values of a line, with `None` for null.
-fn split_fields(line: &str) -> impl Iterator<Item = Option<String>> {
+pub(super) fn split_fields(line: &str) -> impl Iterator<Item = Option<String>> {
     line.split('\t').map(|field| (field != "\\N").then(|| unescape(field)))
 }
 

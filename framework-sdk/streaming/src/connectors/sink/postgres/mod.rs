@@ -4,6 +4,8 @@
 //! BEGIN ── COPY of the staged files ──▶ temporary table ── one message ──▶ table + marker N-1 → N, COMMIT
 //! ```
 //!
+//! A small batch needs no temporary table: that message begins the transaction, and holds the rows.
+//!
 //! The commit marker is the job's row in `tepui_stream_commit`. The statement that inserts batch N also advances the
 //! marker from N-1 to N, and inserts nothing if the marker is not N-1. So a batch takes effect once, however many
 //! drivers publish it, in sequence or concurrently. Two invariants hold:
@@ -17,6 +19,7 @@
 //! dates.rs      times that go into date columns
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
+//! inline.rs     a small batch as a constant in its statement
 //! rejections.rs applies a batch without the rows that the server rejects, and records those
 //! exchange.rs   applies rows that swap unique values
 //! mirror/       applies change events in the order of their log
@@ -29,6 +32,7 @@ mod copy_text;
 mod dates;
 mod error;
 mod exchange;
+mod inline;
 mod mirror;
 mod publisher;
 mod rejections;

@@ -8,6 +8,7 @@ use tokio_postgres::config::{Host, LoadBalanceHosts};
 use super::copy_text::LineConverter;
 use super::dates::DateCheck;
 use super::error::BatchError;
+use super::inline::{self, MAX_INLINE_BYTES};
 use super::mirror::{MirrorLoader, MirrorReport};
 use super::rejections::{self, Rejection};
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
@@ -58,6 +59,8 @@ pub(crate) struct PostgresPublisher {
 /// How a batch is loaded and applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
+    /// Like `Whole`, but without a temporary table if the rows can be part of the statement.
+    PreferInline,
     /// All rows or none, by one statement.
     Whole,
     /// In ranges of rows, in their order, which finds those that the server rejects.
@@ -68,13 +71,13 @@ impl Method {
     /// Returns the statements that begin the transaction.
     pub(super) fn begin(self, statements: &Statements, row_type: &str) -> String {
         match self {
-            Self::Whole => statements.begin_batch(row_type),
+            Self::PreferInline | Self::Whole => statements.begin_batch(row_type),
             Self::InRanges => rejections::begin_batch(statements, row_type),
         }
     }
 }
 
-/// A batch that is loaded into the temporary table of an open transaction. Dropping it rolls back.
+/// A batch that one more message applies. Dropping it rolls back.
 pub(crate) struct LoadedBatch<'a> {
     publisher: &'a mut PostgresPublisher,
     session: Session,
@@ -185,6 +188,10 @@ impl Publisher for PostgresPublisher {
         Ok(Some(report))
     }
 
+    fn has_created_table(&self) -> bool {
+        self.loaded.count > 0 && self.loaded.inline.is_none()
+    }
+
     fn note(&self) -> Option<String> {
         self.dates.note()
     }
@@ -214,7 +221,7 @@ impl PostgresPublisher {
         }
     }
 
-    /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
+    /// Loads the last committed batch. Returns `None` if it is already published.
     ///
     /// # Errors
     /// On a database error, or if the marker is inconsistent with the register.
@@ -226,7 +233,7 @@ impl PostgresPublisher {
             return Ok(None);
         }
 
-        let mut method = Method::Whole;
+        let mut method = Method::PreferInline;
         let mut loaded = self.load_rows(register, method).await;
         if loaded.as_ref().is_err_and(|error| self.retries_in_ranges(error)) {
             method = Method::InRanges;
@@ -274,6 +281,17 @@ impl PostgresPublisher {
         }
     }
 
+    /// Returns how to apply a batch that `method` has failed to apply, if there is another way.
+    fn find_next_method(&self, method: Method, error: &BatchError) -> Option<Method> {
+        if method != Method::InRanges && self.retries_in_ranges(error) {
+            return Some(Method::InRanges);
+        }
+
+        // The job is about to stop, and only the error of a `COPY` names the row and the column.
+        let is_transient = matches!(error, BatchError::Other(PublishError::Transient(_)));
+        (self.loaded.inline.is_some() && !is_transient).then_some(Method::Whole)
+    }
+
     fn explain(&self, error: BatchError) -> PublishError {
         match error {
             // The script has found that the table is at fault.
@@ -319,21 +337,53 @@ impl PostgresPublisher {
         Ok(self.marked_batch >= register.committed.batch)
     }
 
-    /// Returns a session whose open transaction has the rows of the batch, if it has any, in a temporary table.
+    /// Sets `loaded`, and returns the session that is to commit it.
     async fn load_rows(&mut self, register: &Register, method: Method) -> Result<Session, BatchError> {
+        self.loaded = LoadedRows { count: count_rows(register), ..LoadedRows::default() };
         let session = self.take_session().await?;
         if method == Method::InRanges && self.omits_rejected_rows {
             session.create_if_missing(sql::REJECTION_TABLE, &rejections::create_table()).await?;
         }
 
-        self.loaded = LoadedRows { count: count_rows(register), ..LoadedRows::default() };
         if let Some(mirror) = &mut self.mirror {
             self.loaded =
                 Box::pin(mirror.load(&session, &self.statements, &self.staging, register, method)).await?;
         } else if !register.committed.outputs.is_empty() {
-            Box::pin(self.copy_rows(&session, register, method)).await?;
+            if method == Method::PreferInline {
+                self.loaded.inline = Box::pin(self.render_inline(&session, register)).await?;
+            }
+            if self.loaded.inline.is_none() {
+                Box::pin(self.copy_rows(&session, register, method)).await?;
+            }
         }
         Ok(session)
+    }
+
+    /// Returns `None` if the batch needs a temporary table.
+    async fn render_inline(
+        &self,
+        session: &Session,
+        register: &Register,
+    ) -> Result<Option<String>, PublishError> {
+        let files = &register.committed.outputs;
+        if files.iter().map(|file| file.bytes).sum::<u64>() > MAX_INLINE_BYTES {
+            return Ok(None);
+        }
+
+        let mut content = Vec::new();
+        for file in files {
+            let mut staged = StagedReader::open(&self.staging, file).await?;
+            while let Some(chunk) = staged.next().await? {
+                content.extend_from_slice(&chunk);
+            }
+        }
+
+        let Ok(text) = String::from_utf8(content) else { return Ok(None) };
+        let lines: Vec<&str> = text.split_terminator('\n').collect();
+        if lines.len() as u64 != count_rows(register) {
+            return Ok(None);
+        }
+        inline::render_batch(session, &self.statements, &lines).await
     }
 
     async fn copy_rows(
@@ -344,7 +394,7 @@ impl PostgresPublisher {
     ) -> Result<(), BatchError> {
         session.send(&method.begin(&self.statements, &session.row_type)).await?;
         let statement = match method {
-            Method::Whole => self.statements.copy.clone(),
+            Method::PreferInline | Method::Whole => self.statements.copy.clone(),
             Method::InRanges => rejections::copy(),
         };
 
@@ -381,7 +431,7 @@ impl PostgresPublisher {
         method: Method,
     ) -> Result<(), BatchError> {
         let commit = match method {
-            Method::Whole => self.statements.commit_batch(register, &self.loaded),
+            Method::PreferInline | Method::Whole => self.statements.commit_batch(register, &self.loaded),
             Method::InRanges => {
                 rejections::commit_batch(&self.statements, register, &self.loaded, self.omits_rejected_rows)
             }
@@ -404,12 +454,14 @@ impl PostgresPublisher {
 impl LoadedBatch<'_> {
     /// Applies the batch, unless another driver has done so in the meantime.
     pub(crate) async fn apply(self) -> Result<(), PublishError> {
-        let Self { publisher, session, register, method } = self;
+        let Self { publisher, session, register, mut method } = self;
         let mut applied = publisher.commit(session, register, method).await;
-        if method == Method::Whole && applied.as_ref().is_err_and(|error| publisher.retries_in_ranges(error))
+        while let Some(next) =
+            applied.as_ref().err().and_then(|error| publisher.find_next_method(method, error))
         {
-            applied = match publisher.load_rows(register, Method::InRanges).await {
-                Ok(session) => publisher.commit(session, register, Method::InRanges).await,
+            method = next;
+            applied = match publisher.load_rows(register, method).await {
+                Ok(session) => publisher.commit(session, register, method).await,
                 Err(error) => Err(error),
             };
         }

@@ -96,7 +96,7 @@ pub(super) fn commit_batch(
     loaded: &LoadedRows,
     omits_rejected_rows: bool,
 ) -> String {
-    let LoadedRows { count: rows, unchanged, before, after } = loaded;
+    let LoadedRows { count: rows, unchanged, before, after, .. } = loaded;
     let advance = advance_marker(register);
     let apply_range = apply_range(statements, unchanged);
     let is_table_fault = is_table_fault(statements);

@@ -37,10 +37,12 @@ pub(super) struct TargetColumns {
     pub(super) identities: Vec<String>,
 }
 
-/// What an open transaction has loaded.
+/// The rows of a batch, ready for the message that applies them.
 #[derive(Default)]
 pub(super) struct LoadedRows {
     pub(super) count: u64,
+    /// The subquery that holds the rows. If `None`, any rows are in a temporary table of an open transaction.
+    pub(super) inline: Option<String>,
     /// The positions of the columns in which a mirror's rows have unchanged values.
     pub(super) unchanged: BTreeSet<usize>,
     /// A mirror's statements in PL/pgSQL, for before and after the rows are applied.
@@ -135,27 +137,33 @@ impl Statements {
     }
 
     /// Advances the marker and applies the rows if all of them are loaded, and commits. A batch without output
-    /// needs no [`Self::begin_batch`].
+    /// or with inline rows needs no [`Self::begin_batch`].
     pub(super) fn commit_batch(&self, register: &Register, loaded: &LoadedRows) -> String {
-        let LoadedRows { count, unchanged, before, after } = loaded;
-        let advance = advance_marker(register);
-        let is_complete = format!("(SELECT count(*) FROM pg_temp.{TEMP_TABLE}) = {count}");
-        if !after.is_empty() {
-            let apply = self.apply_rows(Vec::new(), &format!("pg_temp.{TEMP_TABLE}"), unchanged);
-            let script = format!(
-                "#variable_conflict use_column
-                BEGIN {advance} AND {is_complete}; IF NOT FOUND THEN RETURN; END IF; {before} {apply}; {after} END"
-            );
-            return format!("DO {}; COMMIT", literal(&script));
-        }
-        if register.committed.outputs.is_empty() {
+        let LoadedRows { count, inline, unchanged, before, after } = loaded;
+        let mut advance = advance_marker(register);
+        if after.is_empty() && register.committed.outputs.is_empty() {
             return wrap_in_transaction(&advance);
         }
 
-        let marker = format!("marker AS ({advance} AND {is_complete} RETURNING batch)");
-        let condition = if self.uses_marker { " WHERE EXISTS (SELECT FROM marker)" } else { "" };
-        let source = format!("pg_temp.{TEMP_TABLE}{condition}");
-        format!("{}; COMMIT", self.apply_rows(vec![marker], &source, unchanged))
+        let temp_table = format!("pg_temp.{TEMP_TABLE}");
+        let source = inline.as_ref().unwrap_or(&temp_table);
+        if inline.is_none() {
+            advance.push_str(&format!(" AND (SELECT count(*) FROM {temp_table}) = {count}"));
+        }
+
+        let statement = if after.is_empty() {
+            let marker = format!("marker AS ({advance} RETURNING batch)");
+            let condition = if self.uses_marker { " WHERE EXISTS (SELECT FROM marker)" } else { "" };
+            self.apply_rows(vec![marker], &format!("{source}{condition}"), unchanged)
+        } else {
+            let apply = self.apply_rows(Vec::new(), source, unchanged);
+            let script = format!(
+                "#variable_conflict use_column
+                BEGIN {advance}; IF NOT FOUND THEN RETURN; END IF; {before} {apply}; {after} END"
+            );
+            format!("DO {}", literal(&script))
+        };
+        if inline.is_some() { wrap_in_transaction(&statement) } else { format!("{statement}; COMMIT") }
     }
 
     /// Returns one statement that applies the rows of `source`, the text after `FROM`. They have the job's columns and,

@@ -181,8 +181,6 @@ pub(crate) enum SinkCapability {
     RowLimits,
     /// The target may reject rows of a committed batch.
     LateRejections,
-    /// Each batch creates a table in the target, which limits the rate of batches.
-    TemporaryTable,
     /// The target would see a repeated publication, so a terminated driver finishes the current one.
     GracefulTermination,
     PrintsRows,

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Engine, SlotExecutor, millis};
 use crate::connectors::source::Wakeup;
-use crate::language::job::{OnBadRecord, SinkCapability};
+use crate::language::job::OnBadRecord;
 use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORIZON};
 use crate::runtime::driver::EngineError;
 use crate::storage::probe::Probe;
@@ -90,8 +90,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             state_bytes: stats.and_then(|stats| stats.state_bytes).unwrap_or(0),
             has_dead_letters: self.register.totals.bad_records > bad_records
                 && self.setup.job.source.on_bad_record == OnBadRecord::DeadLetter,
-            has_temporary_table: self.setup.job.sink.has(SinkCapability::TemporaryTable)
-                && !self.register.committed.outputs.is_empty(),
+            has_temporary_table: self.publisher.has_created_table(),
         };
         schedule.record_batch(started, cost);
         Ok(())

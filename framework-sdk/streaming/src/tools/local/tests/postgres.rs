@@ -2,6 +2,7 @@
 //! errors.
 
 mod changes;
+mod small_batches;
 
 use std::time::Duration;
 
@@ -203,8 +204,8 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
     let (mut old_driver, mut new_driver) = (publisher(), publisher());
     let mut register = Register::initial(&job);
     for batch in 1..=20 {
-        let row = |n| vec![value::Value::Int(n), value::Value::Null, value::Value::Null, value::Value::Null];
-        let rows: Vec<_> = (0..50).map(|n| [row(n), vec![value::Value::Null]].concat()).collect();
+        let row = if batch > 10 { build_large_row() } else { vec![value::Value::Null; 5] };
+        let rows = vec![row; 50];
         register.committed.batch = batch;
         register.committed.outputs = vec![sink.stage(batch, 1, 0, &rows).unwrap().unwrap()];
         // Both drivers see that the batch is not published yet.
@@ -220,13 +221,20 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
     assert_eq!(Server::query(&server.url(), "SELECT count(*) FROM rows").await, [["1000"]]);
 }
 
-/// Stages a first batch of 50 rows, and returns its register and the publishers of two drivers.
+/// Returns a row of which 50 need a temporary table.
+fn build_large_row() -> Vec<value::Value> {
+    let mut row = vec![value::Value::Null; 5];
+    row[1] = value::Value::Text("x".repeat(6000));
+    row
+}
+
+/// Stages a first batch of 50 large rows, and returns its register and the publishers of two drivers.
 fn stage_first_batch(job: &Job) -> (Register, [PostgresPublisher; 2]) {
     let SinkTarget::Postgres(target) = &job.sink.target else { panic!("unexpected sink kind") };
     let sink = FileSink::new(job, Disk::VOLATILE);
     sink.prepare().unwrap();
 
-    let rows = vec![vec![value::Value::Null; 5]; 50];
+    let rows = vec![build_large_row(); 50];
     let mut register = Register::initial(job);
     register.committed.batch = 1;
     register.committed.outputs = vec![sink.stage(1, 1, 0, &rows).unwrap().unwrap()];
@@ -245,6 +253,11 @@ async fn jobs_behind_a_transaction_pooler_are_exact_and_leave_no_session_state()
     tokio::try_join!(Box::pin(appending.run(&url, &[])), Box::pin(upserting.run(&url, &keyed))).unwrap();
     assert_eq!(Server::query(&url, "SELECT count(*), count(DISTINCT n) FROM rows").await, [["100", "100"]]);
     assert_eq!(Server::query(&url, "SELECT n FROM line ORDER BY n").await, [["97"], ["98"], ["99"]]);
+
+    let large = Fixture::new(0);
+    let (register, [mut publisher, _]) = stage_first_batch(&large.job(&url, &[("name", text("large"))]));
+    publisher.load(&register).await.unwrap().unwrap().apply().await.unwrap();
+    assert_eq!(Server::query(&url, "SELECT count(*) FROM rows").await, [["150"]]);
 
     // A pooler that tracks prepared statements keeps them under names of its own.
     let leftovers = "SELECT relname::text FROM pg_class WHERE relpersistence = 't' \

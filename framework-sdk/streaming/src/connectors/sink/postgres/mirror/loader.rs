@@ -12,6 +12,7 @@ use crate::connectors::registry::ChangeKind;
 use crate::connectors::sink::PublishError;
 use crate::connectors::sink::postgres::copy_text::LineConverter;
 use crate::connectors::sink::postgres::error::BatchError;
+use crate::connectors::sink::postgres::inline::{self, MAX_INLINE_BYTES};
 use crate::connectors::sink::postgres::publisher::{Method, count_rows};
 use crate::connectors::sink::postgres::rejections::{self, Rejection};
 use crate::connectors::sink::postgres::session::Session;
@@ -25,6 +26,8 @@ use crate::storage::register::Register;
 
 /// Changes that have waited are refused once they take this much memory.
 const MAX_WAITING_BYTES: usize = 256 << 20;
+/// About what the state of its key adds to an inline change.
+const KEY_STATE_BYTES: u64 = 128;
 
 /// Loads the batches of one job.
 pub(in crate::connectors::sink::postgres) struct MirrorLoader {
@@ -73,7 +76,7 @@ impl MirrorLoader {
         })
     }
 
-    /// Begins the transaction of the last committed batch, and loads what it changes.
+    /// Loads what the last committed batch changes. Unless that is inline, it begins the transaction.
     pub(in crate::connectors::sink::postgres) async fn load(
         &mut self,
         session: &Session,
@@ -117,6 +120,18 @@ impl MirrorLoader {
         let ordered = ordering.await.map_err(|error| PublishError::Transient(error.to_string()))?;
         let batch = ordered.map_err(|unknown| self.explain(&unknown))?;
 
+        if method == Method::PreferInline
+            && let Some(mut loaded) = Box::pin(render_changes(session, statements, &batch)).await?
+        {
+            if self.has_store {
+                let keys: String = render_keys(&batch).collect();
+                let keys = script::render_new_keys(&Vec::from_iter(keys.split_terminator('\n')));
+                loaded.before = script::clear_waiting(store, &kept_places);
+                loaded.after = script::save_state(store, &batch, &keys, &route, is_caught_up);
+            }
+            return Ok(loaded);
+        }
+
         let mut begin = vec![method.begin(statements, &session.row_type), script::create_new_keys()];
         if !self.has_store {
             begin.push(script::create_temporary_store());
@@ -135,7 +150,7 @@ impl MirrorLoader {
             Box::pin(self.copy_details(session, &batch.changes, may_wait)).await?;
             loaded.after = script::settle_failed_lines(store, kept_places.last().copied().unwrap_or(0));
         }
-        loaded.after += &script::save_state(store, &batch, &route, is_caught_up);
+        loaded.after += &script::save_state(store, &batch, NEW_KEYS, &route, is_caught_up);
         Ok(loaded)
     }
 
@@ -325,6 +340,28 @@ impl MirrorLoader {
     }
 }
 
+/// Returns the changes as inline rows, or `None` if they need temporary tables.
+async fn render_changes(
+    session: &Session,
+    statements: &Statements,
+    batch: &OrderedBatch,
+) -> Result<Option<LoadedRows>, PublishError> {
+    let bytes: u64 = batch.changes.iter().map(|change| change.line.len() as u64 + KEY_STATE_BYTES).sum();
+    if bytes > MAX_INLINE_BYTES || !batch.truncates.is_empty() {
+        return Ok(None);
+    }
+
+    let lines: Vec<&str> = batch.changes.iter().map(|change| change.line.as_str()).collect();
+    let Some(source) = inline::render_batch(session, statements, &lines).await? else { return Ok(None) };
+
+    let mut finder = UnchangedFinder::default();
+    if statements.deletion.is_some() {
+        finder.scan(format!("{}\n", lines.join("\n")).as_bytes());
+    }
+    let count = lines.len() as u64;
+    Ok(Some(LoadedRows { count, inline: Some(source), unchanged: finder.columns, ..LoadedRows::default() }))
+}
+
 async fn copy_changes(
     session: &Session,
     statements: &Statements,
@@ -332,7 +369,7 @@ async fn copy_changes(
     method: Method,
 ) -> Result<LoadedRows, BatchError> {
     let statement = match method {
-        Method::Whole => statements.copy.clone(),
+        Method::PreferInline | Method::Whole => statements.copy.clone(),
         Method::InRanges => rejections::copy(),
     };
 
@@ -342,7 +379,7 @@ async fn copy_changes(
     for change in changes {
         let line = format!("{}\n", change.line);
         finder.scan(line.as_bytes());
-        let line = if method == Method::Whole { line } else { converter.convert(line.as_bytes()) };
+        let line = if method == Method::InRanges { converter.convert(line.as_bytes()) } else { line };
         copy.write(line.as_bytes()).await?;
     }
     copy.finish().await?;
@@ -352,21 +389,27 @@ async fn copy_changes(
 }
 
 async fn copy_keys(session: &Session, batch: &OrderedBatch) -> Result<(), BatchError> {
+    let mut copy = session.start_copy(&format!("COPY {NEW_KEYS} FROM STDIN")).await?;
+    for line in render_keys(batch) {
+        copy.write(line.as_bytes()).await?;
+    }
+    copy.finish().await.map(drop)
+}
+
+/// Returns the lines of [`NEW_KEYS`].
+fn render_keys(batch: &OrderedBatch) -> impl Iterator<Item = String> + Send {
     let last_changes: BTreeMap<&String, &Change> =
         batch.changes.iter().map(|change| (&change.key, change)).collect();
-    let mut copy = session.start_copy(&format!("COPY {NEW_KEYS} FROM STDIN")).await?;
-    for (key, change) in last_changes {
-        let Some(state) = batch.keys.get(key) else { continue };
-        let line = format!(
+    last_changes.into_iter().filter_map(move |(key, change)| {
+        let state = batch.keys.get(key)?;
+        Some(format!(
             "{}\t{}\t{}\t{}\n",
             render_key_fields(key, state),
             state.stamp.partition,
             state.stamp.offset,
             batch.layout.is_deletion(&change.line)
-        );
-        copy.write(line.as_bytes()).await?;
-    }
-    copy.finish().await.map(drop)
+        ))
+    })
 }
 
 /// Returns the offset of each partition from which on the job applies its changes, given those of its first batch.

@@ -3,11 +3,20 @@
 use super::order::OrderedBatch;
 use super::store::{KEY_TABLE, MIRROR_TABLE, MirrorStore, TABLES, WAITING_TABLE, encode};
 use crate::connectors::sink::postgres::error::UNKNOWN_ROWS_CODE;
+use crate::connectors::sink::postgres::inline::{InlineColumn, render_rows};
 use crate::connectors::sink::postgres::rejections::{LINES_TABLE, ORDER_DEPENDENT_CODES};
 use crate::connectors::sink::postgres::sql::{Statements, TEMP_TABLE, literal, quoted_list};
 
 /// The new states of the batch's keys.
 pub(super) const NEW_KEYS: &str = r#"pg_temp."tepui.keys""#;
+const NEW_KEY_COLUMNS: [(&str, &str); 6] = [
+    ("id", "bytea"),
+    ("key", "bytea"),
+    ("state", "bytea"),
+    ("part", "int"),
+    ("message", "bigint"),
+    ("is_deleted", "boolean"),
+];
 /// The keys whose rows a truncate removes.
 pub(super) const TRUNCATED_KEYS: &str = r#"pg_temp."tepui.truncated""#;
 /// More about each row of [`LINES_TABLE`].
@@ -20,10 +29,13 @@ const DELETION_RETENTION: &str = "7 days";
 const EXTRA_EXPIRED_KEYS: usize = 1000;
 
 pub(super) fn create_new_keys() -> String {
-    format!(
-        "CREATE TABLE {NEW_KEYS} (id bytea, key bytea, state bytea, part int, message bigint, is_deleted boolean) \
-         ON COMMIT DROP"
-    )
+    let columns = NEW_KEY_COLUMNS.map(|(name, sql_type)| format!("{name} {sql_type}"));
+    format!("CREATE TABLE {NEW_KEYS} ({}) ON COMMIT DROP", columns.join(", "))
+}
+
+/// Returns a subquery that stands for [`NEW_KEYS`] with these lines.
+pub(super) fn render_new_keys(lines: &[&str]) -> String {
+    render_rows(&NEW_KEY_COLUMNS.map(|(name, sql_type)| InlineColumn::new(name, sql_type)), None, lines)
 }
 
 pub(super) fn create_line_details() -> String {
@@ -116,17 +128,18 @@ pub(super) fn settle_failed_lines(store: MirrorStore, last_place: u64) -> String
     )
 }
 
-/// Stores the states of the batch's keys, and the summary.
+/// Stores the states of the batch's keys, which are in `new_keys`, and the summary.
 pub(super) fn save_state(
     store: MirrorStore,
     batch: &OrderedBatch,
+    new_keys: &str,
     route: &str,
     is_caught_up: bool,
 ) -> String {
     let id = store.id;
     let mut script = format!(
         "INSERT INTO {KEY_TABLE} AS stored
-            SELECT {id}, id, key, part, message, state, CASE WHEN is_deleted THEN now() END FROM {NEW_KEYS}
+            SELECT {id}, id, key, part, message, state, CASE WHEN is_deleted THEN now() END FROM {new_keys}
             ON CONFLICT (mirror, id) DO UPDATE SET key = coalesce(excluded.key, stored.key), part = excluded.part,
             message = excluded.message, state = excluded.state, deleted_at = excluded.deleted_at;
         UPDATE {MIRROR_TABLE} SET route = {}, summary = decode('{}', 'hex') WHERE mirror = {id};",

@@ -78,7 +78,6 @@ impl SinkSpec for PostgresTable {
                 SinkCapability::ParsesRows,
                 SinkCapability::Upserts,
                 SinkCapability::LateRejections,
-                SinkCapability::TemporaryTable,
             ],
         }
     }
