@@ -95,6 +95,12 @@ impl Job {
         let size = format!("at most {records}, in {}", format_count(self.slots, "slot"));
         if self.starts_on_arrival() {
             add("batches", format!("when input arrives, {size}"));
+        } else if self.saves_requests() {
+            let longest = DurationStyle::Exact.format(self.find_longest_gap());
+            add(
+                "batches",
+                format!("every {interval}, or up to {longest} with little input, {size}{backlog}"),
+            );
         } else {
             add("batches", format!("every {interval}, {size}{backlog}"));
         }

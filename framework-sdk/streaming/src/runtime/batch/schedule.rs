@@ -11,6 +11,8 @@
 //!
 //! Nothing here is stored, and no result depends on it.
 
+pub(crate) mod spacing;
+
 use std::time::Duration;
 
 use tokio::time::Instant;

@@ -126,6 +126,7 @@ pub(crate) struct Engine<S, X, P> {
     /// Files that the register's last encoding refers to.
     spilled: Vec<FileRef>,
     release_pace: ReleasePace,
+    swept_at: Option<Instant>,
     uploads_swept_at: Instant,
     dead_letters: DeadLetterKeeper,
     history: BatchHistory,
@@ -169,6 +170,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             has_unstored_plan: false,
             spilled: Vec::new(),
             release_pace: ReleasePace::default(),
+            swept_at: None,
             uploads_swept_at: Instant::now(),
             dead_letters: DeadLetterKeeper::new(Instant::now()),
             history: BatchHistory::default(),

@@ -38,7 +38,11 @@ impl<S, X, P> Engine<S, X, P> {
         // Other jobs are slow only on a loaded cluster, to which more slots would add load.
         let is_slow = job.operators.iter().any(Operator::fans_out)
             && self.register.stats.last().is_some_and(|stats| stats.ms > QUICK_BATCH_MS);
-        if is_small && !is_slow && has_frequent_batches(job) { 1 } else { job.slots }
+        if is_small && !is_slow && (has_frequent_batches(job) || job.saves_requests()) {
+            1
+        } else {
+            job.slots
+        }
     }
 
     /// Returns whether `plan` must be durable before its slots run. If not, all that they leave behind has a unique

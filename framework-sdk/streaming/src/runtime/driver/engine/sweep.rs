@@ -15,6 +15,8 @@ use crate::storage::{Storage, names, shared_dirs};
 const ORPHAN_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a job looks for the multipart uploads of killed processes.
 const UPLOAD_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a job that saves requests lists its files, while its batches leave few.
+const SPARSE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides when a driver writes retention rules, each of which is an entry in the masters' log.
 #[derive(Default)]
@@ -56,6 +58,15 @@ impl<S, X, P> Engine<S, X, P> {
             self.release_cluster_files();
             None
         };
+
+        let is_small = self.register.plan.is_none() && self.register.committed.outputs.len() <= 1;
+        let is_recent = self.swept_at.is_some_and(|at| at.elapsed() < SPARSE_SWEEP_INTERVAL);
+        // After a file is closed, there are spools to remove, and no further batch may come.
+        let has_waiting_rows = self.extension.waiting_files().next().is_some();
+        if self.setup.job.saves_requests() && is_small && is_recent && has_waiting_rows {
+            return;
+        }
+        self.swept_at = Some(Instant::now());
 
         let sweeps_uploads = is_finished || self.uploads_swept_at.elapsed() >= UPLOAD_SWEEP_INTERVAL;
         if sweeps_uploads {

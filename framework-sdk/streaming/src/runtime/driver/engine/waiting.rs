@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{Engine, SlotExecutor, millis};
 use crate::connectors::source::Wakeup;
 use crate::language::job::OnBadRecord;
+use crate::runtime::batch::schedule::spacing::BatchSpacing;
 use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORIZON};
 use crate::runtime::driver::EngineError;
 use crate::storage::probe::Probe;
@@ -24,19 +25,27 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn follow_schedule(&mut self) -> Result<(), EngineError> {
         let interval = self.setup.job.batch.interval;
         let mut schedule = Schedule::new(interval, self.setup.job.starts_on_arrival(), Instant::now());
+        let mut spacing = BatchSpacing::new(&self.setup.job);
 
         // Input has piled up during the restart, so the plan that follows the stored one is already overdue.
         let mut is_resuming = self.register.committed.batch > 0 && self.register.plan.is_some();
         while !self.register.finished {
             let started = Instant::now();
             let last_batch = self.register.committed.batch;
+            let last_records = self.register.totals.records;
             self.take_turn(&mut schedule, started).await?;
             Box::pin(self.clean_source()).await?;
+
+            let committed = &self.register.committed;
+            let staged = committed.outputs.iter().map(|file| file.bytes).sum();
+            let bytes = if committed.batch > last_batch { staged } else { 0 };
+            let longer_gap = spacing.record_turn(self.register.totals.records - last_records, bytes);
+            let gap = longer_gap.unwrap_or(interval);
 
             // A scan that finds nothing is progress, unless input may be out of reach.
             let is_blocked = self.stalls.has_error(&[StallReason::Source, StallReason::Receivers]);
             if self.register.committed.batch > last_batch || !is_blocked {
-                waits().record_step(Some(STEP_TIMEOUT + interval + started.elapsed()));
+                waits().record_step(Some(STEP_TIMEOUT + gap + started.elapsed()));
             }
 
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
@@ -49,6 +58,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 Some(plan) if is_resuming || self.pacer.is_due(&self.setup.job, plan) => {}
                 Some(_) => sleep_until(started + interval).await,
                 None if self.register.finished => {}
+                None if longer_gap.is_some() => {
+                    // A savepoint would otherwise wait for the next scan.
+                    Box::pin(self.mark_published()).await?;
+                    sleep_until(started + gap).await;
+                }
                 None => Box::pin(self.wait_for_next_scan(&mut schedule)).await,
             }
             is_resuming = false;

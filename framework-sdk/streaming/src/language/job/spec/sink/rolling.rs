@@ -5,13 +5,16 @@ use std::time::Duration;
 use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_std_ext::duration::DurationStyle;
 
-use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
+use crate::language::job::{Job, expr};
 use crate::language::value::Column;
 
 /// Leaves most of a directory's name to the value.
 const MAX_NAME_BYTES: usize = 64;
 const DEFAULT_AGE: Duration = Duration::from_secs(600);
+/// A job with little input starts at least this many batches in each `roll_age`, and one in each [`MAX_BATCH_GAP`].
+const MIN_BATCHES_PER_AGE: u32 = 60;
+const MAX_BATCH_GAP: Duration = Duration::from_secs(10);
 
 pub(super) const KEYS: KeyGroup = KeyGroup {
     reference: "sink",
@@ -75,6 +78,29 @@ impl Rolling {
     pub(crate) fn parse_file_number(name: &str) -> Option<u64> {
         let (digits, _) = name.strip_prefix("part-")?.split_once('.')?;
         if digits.len() >= 10 { digits.parse().ok() } else { None }
+    }
+}
+
+impl Job {
+    /// Returns the longest time between two scans of the source. It exceeds the batch interval if fewer batches save
+    /// requests to S3, and hardly delay a file.
+    pub(crate) fn find_longest_gap(&self) -> Duration {
+        let interval = self.batch.interval;
+        let Some(rolling) = &self.sink.rolling else { return interval };
+
+        let source = &self.source;
+        let awaits_input = !source.finite && (source.properties().is_live || source.directory().is_some());
+        // Without event time, state expires by the times of the batches.
+        let needs_batch_times = self.has_timed_state() && !self.uses_watermark();
+        if self.sink.bucket.is_none() || self.has_batch_interval() || !awaits_input || needs_batch_times {
+            return interval;
+        }
+        interval.max((rolling.age / MIN_BATCHES_PER_AGE).min(MAX_BATCH_GAP))
+    }
+
+    /// Returns whether [`Self::find_longest_gap`] exceeds the batch interval.
+    pub(crate) fn saves_requests(&self) -> bool {
+        self.find_longest_gap() > self.batch.interval
     }
 }
 
