@@ -58,7 +58,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 52] = [
+pub const BENCHMARKS: [(&str, &str); 53] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -102,6 +102,7 @@ pub const BENCHMARKS: [(&str, &str); 52] = [
     ("python-stream", "python-stream"),
     ("volumes", "volumes"),
     ("kafka", "kafka"),
+    ("sink-costs", "sink-costs"),
     ("nexmark", "nexmark"),
     ("receivers", "receivers"),
     ("registry", "registry"),
@@ -172,6 +173,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
         "python-stream" => run_blocking(settings, streaming::python_stream::compare).await??,
         "volumes" => Box::pin(volumes::compare(settings)).await?,
+        "sink-costs" => Box::pin(streaming::latency::measure_sink_costs(settings)).await?,
         "kafka" => streaming::inputs::kafka(settings).await?,
         "receivers" => streaming::inputs::receivers(settings).await?,
         "nexmark" => streaming::nexmark::queries(settings).await?,

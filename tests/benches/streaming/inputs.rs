@@ -133,7 +133,7 @@ async fn send(address: String, sender: u64, requests: u64) -> anyhow::Result<()>
 }
 
 /// Waits until the stream has committed `records` records.
-async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
+pub(super) async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
     eventually_within(WAIT_TIMEOUT * 5, "the last record", || async {
         let entry = client.state_get(name, REGISTER_KEY).await.ok()?;
         let register: Register = serde_json::from_slice(&entry.value.unwrap_or_default()).ok()?;

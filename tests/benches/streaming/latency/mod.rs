@@ -3,6 +3,7 @@
 //! Every case has a new cluster of three masters and two agents. CPU time and memory are those of the whole cluster,
 //! without the sender and the sink's server.
 
+mod bucket;
 mod light_streams;
 mod many_streams;
 mod master_growth;
@@ -10,6 +11,7 @@ mod old_files;
 mod outputs;
 mod postgres;
 mod senders;
+mod sink_costs;
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,7 @@ pub(crate) use self::old_files::measure_old_files;
 use self::outputs::{FileOutput, KafkaOutput, Output, Webhook};
 use self::postgres::PostgresOutput;
 use self::senders::{Input, Sender, create_http_client};
+pub(crate) use self::sink_costs::measure_sink_costs;
 use crate::cluster::BenchCluster;
 use crate::meter::{Memory, Meter};
 use crate::{CheckpointLocation, Figure, Settings};
