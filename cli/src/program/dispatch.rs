@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
+use tokio::runtime::Builder;
 
 use super::{Cli, Command, settings};
 use crate::commands;
 use crate::logging::{LogArgs, SERVER_LOG};
 
-/// A stream's driver or executor has one runtime worker for this many CPUs.
+/// A stream's executor has one runtime worker for this many CPUs, up to a limit.
 const CPUS_PER_STREAM_WORKER: usize = 4;
+const MAX_STREAM_WORKERS: usize = 4;
 
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     // A busy host runs one shim per task, so the shim saves memory by not starting a runtime.
@@ -21,33 +23,38 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 
     tepui_sdk::transport::install_crypto();
-    let mut runtime = if matches!(cli.command, Command::JobDriver(_)) {
-        // It is one event loop, and a worker thread would be woken for every request and event.
-        tokio::runtime::Builder::new_current_thread()
-    } else {
-        tokio::runtime::Builder::new_multi_thread()
-    };
-    if matches!(cli.command, Command::Executor(_)) {
-        // It lives as long as its tasks and is mostly idle.
-        runtime.worker_threads(1);
-    }
-    if matches!(cli.command, Command::StreamDriver(_) | Command::StreamExecutor(_)) {
-        // They compute on blocking threads, and a second worker is woken for every message. Only a large host has the
-        // CPUs to gain from more workers, for a receiver's HTTP and TLS.
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        runtime.worker_threads(cpus.div_ceil(CPUS_PER_STREAM_WORKER));
-    }
-    if matches!(cli.command, Command::Agent(_)) {
-        // Blocking threads are used in rotation, so with tokio's default keep-alive of ten seconds none would ever exit
-        // on a busy agent, and every burst would grow the pool permanently.
-        runtime.thread_keep_alive(Duration::from_millis(50));
-    }
-
-    let runtime = runtime.enable_all().build().context("start the async runtime")?;
+    let runtime = configure_runtime(&cli.command).enable_all().build().context("start the async runtime")?;
     let result = runtime.block_on(run_command(cli.command, cli.config));
     // Blocking calls, such as a read of standard input, may never return.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
+}
+
+fn configure_runtime(command: &Command) -> Builder {
+    let mut runtime = Builder::new_multi_thread();
+    match command {
+        // A driver is one event loop, and a worker thread would be woken for every request and event.
+        Command::JobDriver(_) | Command::StreamDriver(_) => return Builder::new_current_thread(),
+        // It computes on blocking threads. Only a large host gains from workers, for a receiver's HTTP and TLS.
+        Command::StreamExecutor(_) => {
+            let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+            if cpus <= CPUS_PER_STREAM_WORKER {
+                return Builder::new_current_thread();
+            }
+            runtime.worker_threads(cpus.div_ceil(CPUS_PER_STREAM_WORKER).min(MAX_STREAM_WORKERS));
+        }
+        // It lives as long as its tasks and is mostly idle.
+        Command::Executor(_) => {
+            runtime.worker_threads(1);
+        }
+        // Blocking threads are used in rotation, so with tokio's default keep-alive of ten seconds none would ever exit
+        // on a busy agent, and every burst would grow the pool permanently.
+        Command::Agent(_) => {
+            runtime.thread_keep_alive(Duration::from_millis(50));
+        }
+        _ => {}
+    }
+    runtime
 }
 
 async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
