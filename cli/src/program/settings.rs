@@ -10,7 +10,9 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-use super::Cli;
+use super::{Cli, Command};
+use crate::commands::work::stream::process::ProcessArgs;
+use crate::logging::LogArgs;
 
 /// Commands whose flags can come from `TEPUI_<COMMAND>_<FLAG>` and from a table of the settings file.
 pub(crate) const SERVERS: [&str; 2] = ["master", "agent"];
@@ -27,8 +29,28 @@ pub(crate) enum ParseError {
 /// Parses a complete command line.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ParseError> {
     let arguments = crate::commands::work::flink::expand_short_flags(arguments.into_iter().collect());
+    if let Some(command) = parse_stream_process(&arguments) {
+        return Ok(Cli { config: None, command });
+    }
+
     let matches = matches(&arguments)?;
     Cli::from_arg_matches(&matches).map_err(ParseError::Usage)
+}
+
+/// Recognizes a stream's process that has no settings. The definition of all commands would leave megabytes of heap and
+/// stack resident in each of them.
+fn parse_stream_process(arguments: &[OsString]) -> Option<Command> {
+    let [_, name] = arguments else { return None };
+    if std::env::var_os("TEPUI_CONFIG").is_some() {
+        return None;
+    }
+
+    let log = LogArgs { log: std::env::var("TEPUI_LOG").ok(), ..LogArgs::default() };
+    match name.to_str()? {
+        "stream-driver" => Some(Command::StreamDriver(ProcessArgs { log })),
+        "stream-executor" => Some(Command::StreamExecutor(ProcessArgs { log })),
+        _ => None,
+    }
 }
 
 /// Parses the flags of this process's subcommand with the current settings file.
