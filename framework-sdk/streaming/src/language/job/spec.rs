@@ -335,6 +335,11 @@ impl Operator {
             || matches!(self, Self::Join(join) if join.fans_out())
     }
 
+    /// Returns whether it only evaluates expressions on one row, so it needs no file and runs no code of the user.
+    pub(crate) fn is_scalar(&self) -> bool {
+        matches!(self, Self::Filter(_) | Self::Map(..) | Self::Project(_))
+    }
+
     /// Transforms the operator's input columns into its output columns.
     pub(crate) fn apply_schema(&self, columns: &mut Vec<Column>) {
         match self {

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::language::job::{Job, OnBadRecord};
+use crate::language::job::{Job, OnBadRecord, Operator};
 use crate::runtime::batch::messages::CheckError;
 use crate::runtime::batch::slot::SlotRunner;
 use crate::runtime::clock::SteadyClock;
@@ -20,12 +20,16 @@ use crate::storage::wal::block::split_records;
 
 /// How long a failure of Python is reported. A success does not end that, because it may be another sender's.
 const FAILURE_LIFETIME: Duration = Duration::from_mins(2);
+/// Up to this size, waking another thread costs more than the check.
+const MAX_INLINE_BYTES: usize = 1 << 10;
 
 /// Checks one request at a time, which bounds the memory for its results.
 #[derive(Clone)]
 pub(super) struct RecordChecker {
     /// `None` if the job tolerates bad records.
     runner: Option<Arc<Mutex<SlotRunner>>>,
+    /// The check waits for nothing, and makes at most one row of a record.
+    is_quick: bool,
     clock: SteadyClock,
     python_failed_at: Arc<std::sync::Mutex<Option<Instant>>>,
 }
@@ -35,6 +39,7 @@ impl RecordChecker {
         let is_strict = job.source.on_bad_record == OnBadRecord::Fail;
         Self {
             runner: is_strict.then(|| Arc::new(Mutex::new(SlotRunner::new(job, disk)))),
+            is_quick: job.operators.iter().all(Operator::is_scalar) && !job.has_keyed_state(),
             clock: SteadyClock::start(None),
             python_failed_at: Arc::default(),
         }
@@ -48,10 +53,13 @@ impl RecordChecker {
     pub(super) async fn check(&self, lines: &Bytes) -> Result<(), CheckError> {
         let Some(runner) = &self.runner else { return Ok(()) };
         let mut runner = Arc::clone(runner).lock_owned().await;
-        let lines = lines.clone();
         let now_ms = unix_time_ms().cast_signed().max(self.clock.now_ms());
-        let failed_at = Arc::clone(&self.python_failed_at);
+        if self.is_quick && lines.len() <= MAX_INLINE_BYTES {
+            return runner.check_records(split_records(lines).map(|record| lines.slice_ref(record)), now_ms);
+        }
 
+        let lines = lines.clone();
+        let failed_at = Arc::clone(&self.python_failed_at);
         let checked = tokio::task::spawn_blocking(move || {
             let records = split_records(&lines).map(|record| lines.slice_ref(record));
             let result = runner.check_records(records, now_ms);

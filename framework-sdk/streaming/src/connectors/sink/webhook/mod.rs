@@ -45,15 +45,19 @@ impl SinkConnector for Webhook {
     }
 
     fn probe(&self, _: &Job) -> Option<ServiceProbe> {
-        let is_set =
-            |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
-        let may_use_proxy = is_set(&format!("{}_proxy", self.url.scheme())) || is_set("all_proxy");
-
         Some(match self.url.host_str().zip(self.url.port_or_known_default()) {
-            Some((host, port)) if !may_use_proxy => ServiceProbe::Connect(vec![format!("{host}:{port}")]),
+            Some((host, port)) if !may_use_proxy(self) => {
+                ServiceProbe::Connect(vec![format!("{host}:{port}")])
+            }
             _ => ServiceProbe::Errors,
         })
     }
+}
+
+fn may_use_proxy(target: &Webhook) -> bool {
+    let is_set =
+        |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
+    is_set(&format!("{}_proxy", target.url.scheme())) || is_set("all_proxy")
 }
 
 #[async_trait]
@@ -149,7 +153,9 @@ impl WebhookPublisher {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let tls = TlsPolicy::External(TrustRoots::host(), Alpn::Both);
+                let may_use_tls = self.target.url.scheme() != "http" || may_use_proxy(&self.target);
+                let roots = if may_use_tls { TrustRoots::host() } else { TrustRoots::none() };
+                let tls = TlsPolicy::External(roots, Alpn::Both);
                 let mut builder =
                     client_builder(ProxyPolicy::Environment, tls, TimeoutPolicy::Connect(CONNECT_TIMEOUT));
                 if !self.was_slow {
