@@ -22,8 +22,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use super::check::RecordChecker;
 use super::disk_monitor::DiskMonitor;
 use crate::language::digest::hex_sha256;
-use crate::storage::wal::client::{PADDING_HEADER, ServerReport, WalClient, WalProgress};
+use crate::storage::wal::client::{PADDING_HEADER, ServerReport, WalClient};
 use crate::storage::wal::health::{DiskState, ServerHealth};
+use crate::storage::wal::progress::{WalProgress, WalTail};
 use crate::storage::wal::store::{WalStore, WalStoreError};
 use crate::storage::wal::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 
@@ -51,7 +52,7 @@ pub(super) struct CurrentWal {
     /// Name of the WAL that it is appending to, if any.
     pub(super) name: Arc<Mutex<Option<String>>>,
     /// Advances once a write is on all of its disks.
-    pub(super) progress: watch::Sender<WalProgress>,
+    pub(super) tail: watch::Sender<WalTail>,
     /// Held during a write. One that is interrupted between its two disks is repeated, and so may be read twice.
     pub(super) writing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -203,11 +204,11 @@ async fn probe(State(server): State<WalServer>) -> StatusCode {
 }
 
 async fn wait_for_progress(State(server): State<WalServer>, Query(seen): Query<WalProgress>) -> Response {
-    let mut changes = server.current.progress.subscribe();
-    drop(tokio::time::timeout(PROGRESS_TIMEOUT, changes.wait_for(|progress| *progress > seen)).await);
+    let mut changes = server.current.tail.subscribe();
+    drop(tokio::time::timeout(PROGRESS_TIMEOUT, changes.wait_for(|tail| tail.progress > seen)).await);
 
-    let progress = changes.borrow().clone();
-    json_response(&progress)
+    let report = changes.borrow().report_since(&seen);
+    json_response(&report)
 }
 
 #[derive(Deserialize)]

@@ -23,9 +23,10 @@ use super::disk_monitor::DiskMonitor;
 use super::wal_server::CurrentWal;
 use crate::storage::liveness::{TOLERATED_WAIT, hedge, sleep_while_running};
 use crate::storage::wal::MAX_REQUEST_BYTES;
-use crate::storage::wal::client::{WalClient, WalClientError, WalProgress};
+use crate::storage::wal::client::{WalClient, WalClientError};
 use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::health::PROBE_ROUND;
+use crate::storage::wal::progress::WalProgress;
 use crate::storage::wal::roster::Roster;
 
 /// Capacity of the queue of requests waiting to be written.
@@ -252,7 +253,7 @@ impl WalWriter {
                     } else {
                         self.log = Some(log);
                     }
-                    self.current.progress.send_replace(progress);
+                    self.current.tail.send_modify(|tail| tail.advance(progress, &blocks));
                     return Ok(());
                 }
                 Err(error) => {

@@ -21,6 +21,7 @@ use super::custody::WalCustody;
 use super::endpoint::{EndpointFiles, WalEndpoint};
 use super::failure_detector::{CHECK_INTERVAL, RecentListings, Suspects, wait_for_silence};
 use super::health::ServerHealth;
+use super::progress::{ProgressReport, WalProgress};
 use super::roster::Roster;
 use crate::language::digest::hex_sha256;
 use crate::language::job::Job;
@@ -75,13 +76,6 @@ impl ServerReport {
         }
         serde_json::from_slice(body)
     }
-}
-
-/// The end of the last write of a receiver. The names of its WALs sort by age, so later progress is greater.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct WalProgress {
-    pub(crate) log: String,
-    pub(crate) size: u64,
 }
 
 /// A failed request to a WAL server.
@@ -336,7 +330,7 @@ impl WalClient {
         &self,
         endpoint: &WalEndpoint,
         seen: &WalProgress,
-    ) -> Result<WalProgress, WalClientError> {
+    ) -> Result<ProgressReport, WalClientError> {
         let token = self.token(&endpoint.id, &endpoint.address).await;
         let token = token.map_err(|error| unreachable_error(endpoint, &error))?;
         let url =

@@ -5,6 +5,7 @@
 //! store.rs      WAL store: the WALs on one disk; file.rs is one of them, with verified reads
 //! size_mark.rs  the minimum size of a WAL, which reveals its truncation
 //! client.rs     client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
+//! progress.rs   how far a receiver has written, and its latest blocks
 //! health.rs     what a server reports about itself, and when its disk counts as broken
 //! endpoint.rs   the record of a disk; roster.rs is the register that lists them
 //! custody.rs    what the parts of a driver share about its WALs
@@ -17,6 +18,7 @@ pub(crate) mod endpoint;
 pub(crate) mod failure_detector;
 mod file;
 pub(crate) mod health;
+pub(crate) mod progress;
 pub(crate) mod roster;
 mod size_mark;
 pub(crate) mod store;

@@ -20,6 +20,7 @@ use super::grace::GraceTimers;
 use super::order;
 use super::reader::WalRangeReader;
 use super::replication::{WalReplicas, original_disks, run_concurrently};
+use super::tail_scan::TailScanner;
 use super::watcher::WalWatcher;
 use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
 use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
@@ -59,6 +60,7 @@ pub(crate) struct WalEnumerator {
     is_stalled: bool,
     warned_at: Option<Instant>,
     watcher: WalWatcher,
+    tail: Option<TailScanner>,
     /// A loss that has been skipped, and not reported yet.
     skipped_loss: Option<String>,
 }
@@ -85,6 +87,14 @@ impl SplitEnumerator for WalEnumerator {
         limits: ScanLimits,
         problems: &ProblemTracker,
     ) -> Result<Scan, SourceError> {
+        if let Some(mut tail) = self.tail.take() {
+            let scan = tail.scan(&self.job, &mut self.watcher, position, limits, problems).await;
+            if let Some(scan) = scan {
+                self.tail = Some(tail);
+                return Ok(scan);
+            }
+        }
+
         let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
         let client = self.client.clone();
         let _scanning = client.custody().scanning.lock().await;
@@ -150,6 +160,10 @@ impl SplitEnumerator for WalEnumerator {
         }
         updates.extend(run_concurrently(closings).await.into_iter().flatten());
 
+        if is_conclusive && !self.is_stalled && updates.is_empty() {
+            self.tail = TailScanner::follow(&self.job, &logs, Instant::now());
+        }
+
         // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
         let moved = logs.iter().zip(&before).any(|((log, _), before)| log.offset > *before);
         let must_commit = moved || !updates.is_empty();
@@ -174,6 +188,8 @@ impl SplitEnumerator for WalEnumerator {
         if self.is_stalled {
             return Wakeup::MayHaveInput;
         }
+
+        let deadline = self.tail.as_ref().map_or(deadline, |tail| tail.limit_wait(deadline));
         self.watcher.wait(&self.client, deadline).await
     }
 
@@ -204,6 +220,7 @@ impl WalEnumerator {
             is_stalled: false,
             warned_at: None,
             watcher: WalWatcher::default(),
+            tail: None,
             skipped_loss: None,
         }
     }

@@ -16,6 +16,7 @@
 //! keeper.rs       restores replicas and empties leaving disks, whatever the batches do (driver)
 //! coverage.rs     what a listing proves about zones and absent disks (pure)
 //! watcher.rs      waits for records
+//! tail_scan.rs    takes a few records from the watcher's signals, without listings
 //! grace.rs        grace periods for unreachable WAL servers
 //! order.rs        which WAL is read first, and the time at which an unread one begins
 //! dedup.rs        deduplication and ordering of requests (pure)
@@ -33,6 +34,7 @@ mod keeper;
 mod order;
 mod reader;
 mod replication;
+mod tail_scan;
 mod watcher;
 
 #[cfg(test)]

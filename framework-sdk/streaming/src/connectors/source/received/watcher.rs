@@ -1,21 +1,31 @@
 //! WAL watcher: waits until a receiver has written more than the last scan has seen, with one long poll for each.
 //!
-//! It only tells the driver when to scan. Scans decide what is read and which servers have failed, so a lost or false
-//! signal costs time and nothing else.
+//! Scans decide what is read and which servers have failed, so a lost signal costs time and nothing else.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use super::discovery::WalListing;
 use crate::connectors::source::Wakeup;
-use crate::storage::wal::client::{WalClient, WalClientError, WalProgress};
+use crate::storage::wal::client::{WalClient, WalClientError};
 use crate::storage::wal::endpoint::WalEndpoint;
+use crate::storage::wal::progress::{ProgressReport, WalProgress};
 
 /// How soon the driver looks again for an unreachable server, which may come back with records.
 const UNREACHABLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The response to a long poll.
+pub(super) struct WalSignal {
+    pub(super) endpoint: WalEndpoint,
+    pub(super) report: ProgressReport,
+    pub(super) received_at: Instant,
+}
+
+/// A server's address, and the result of its poll.
+type PollOutcome = (String, Result<WalSignal, WalClientError>);
 
 /// What the watcher knows about one WAL server.
 struct WatchedServer {
@@ -41,7 +51,9 @@ enum PollState {
 pub(super) struct WalWatcher {
     /// By address.
     servers: BTreeMap<String, WatchedServer>,
-    polls: JoinSet<(String, Result<WalProgress, WalClientError>)>,
+    polls: JoinSet<PollOutcome>,
+    /// The signals of the last wait. `None` if it could not watch all servers, or a scan has followed.
+    signals: Option<Vec<WalSignal>>,
     /// The last wait has ended with new input, and no scan has followed yet.
     has_signaled: bool,
 }
@@ -49,6 +61,7 @@ pub(super) struct WalWatcher {
 impl WalWatcher {
     /// Records the servers that a scan has found, and how far it can read the WALs that they write.
     pub(super) fn record_listing(&mut self, listing: &WalListing) {
+        self.signals = None;
         let mut known = std::mem::take(&mut self.servers);
         for endpoint in listing.reachable.iter().chain(&listing.unreachable) {
             let old = known.remove(&endpoint.address);
@@ -89,27 +102,60 @@ impl WalWatcher {
             deadline = deadline.min(Instant::now() + UNREACHABLE_INTERVAL);
         }
 
+        self.signals.get_or_insert_default();
         loop {
             self.start_polls(client);
             let Ok(ended) = timeout_at(deadline, self.polls.join_next()).await else {
                 return Wakeup::TimedOut;
             };
-            let Some(Ok((address, result))) = ended else { return Wakeup::MayHaveInput };
-            let Some(server) = self.servers.get_mut(&address) else { continue };
-
-            server.poll = PollState::Idle;
-            match result {
-                Ok(progress) if progress <= server.seen => continue,
-                Ok(progress) => {
-                    server.seen = progress;
-                    self.has_signaled = true;
-                }
-                Err(WalClientError::Rejected { status: 404, .. }) => server.poll = PollState::Unsupported,
-                // The scan finds out what has happened to the server.
-                Err(_) => {}
+            if ended.is_none_or(|ended| self.record_poll(ended)) {
+                return Wakeup::MayHaveInput;
             }
-            return Wakeup::MayHaveInput;
         }
+    }
+
+    /// Returns the signals since the last scan, or `None` if only a listing can tell what has happened.
+    pub(super) fn take_signals(&mut self) -> Option<Vec<WalSignal>> {
+        while let Some(ended) = self.polls.try_join_next() {
+            self.record_poll(ended);
+        }
+        self.signals.take()
+    }
+
+    /// Records that a scan has read all that `signal` reports.
+    pub(super) fn record_read(&mut self, signal: WalSignal) {
+        if let Some(server) = self.servers.get_mut(&signal.endpoint.address) {
+            server.seen = signal.report.progress;
+        }
+    }
+
+    /// Returns whether the poll calls for a scan.
+    fn record_poll(&mut self, ended: Result<PollOutcome, JoinError>) -> bool {
+        let Ok((address, result)) = ended else {
+            self.signals = None;
+            return true;
+        };
+        let Some(server) = self.servers.get_mut(&address) else { return false };
+
+        server.poll = PollState::Idle;
+        match result {
+            Ok(signal) if signal.report.progress <= server.seen => return false,
+            Ok(signal) => {
+                server.seen.clone_from(&signal.report.progress);
+                self.has_signaled = true;
+                if let Some(signals) = &mut self.signals {
+                    signals.push(signal);
+                }
+            }
+            // The scan finds out what has happened to the server.
+            Err(error) => {
+                self.signals = None;
+                if matches!(error, WalClientError::Rejected { status: 404, .. }) {
+                    server.poll = PollState::Unsupported;
+                }
+            }
+        }
+        true
     }
 
     fn start_polls(&mut self, client: &WalClient) {
@@ -124,7 +170,8 @@ impl WalWatcher {
             let seen = server.seen.clone();
             self.polls.spawn(Box::pin(async move {
                 let result = client.wait_for_progress(&endpoint, &seen).await;
-                (endpoint.address, result)
+                let address = endpoint.address.clone();
+                (address, result.map(|report| WalSignal { endpoint, report, received_at: Instant::now() }))
             }));
         }
     }

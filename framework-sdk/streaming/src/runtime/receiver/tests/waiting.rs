@@ -66,3 +66,36 @@ async fn the_server_of_a_release_is_polled() {
         () = Box::pin(polling) => {}
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_after_a_signal_finds_the_same_records_as_a_new_driver() {
+    let mut fixture = Fixture::new("kind = 'http'\nnumbered = true");
+    AGENTS.into_iter().for_each(|agent| fixture.start(agent));
+    for agent in AGENTS {
+        fixture.send_record(agent, 0).await;
+    }
+
+    let limits = ScanLimits { records: 100, bytes: 1 << 20 };
+    let stalls = StallTracker::default();
+    let mut enumerator = open_enumerator(&fixture.load_job());
+    let mut position = Position::new();
+
+    // The numbers have a duplicate on another receiver, and a gap that is closed later.
+    for (agent, number) in
+        [("a1", 1), ("a1", 2), ("a2", 2), ("a3", 3), ("a1", 5), ("a2", 4), ("a2", 6), ("a2", 7)]
+    {
+        fixture.send_numbered(agent, "sender", number, number).await;
+        enumerator.wait_for_input(Instant::now() + TIMEOUT).await;
+
+        let mut found = Box::pin(enumerator.scan(&position, limits, &stalls)).await.unwrap().chunks;
+        let mut successor = open_enumerator(&fixture.load_job());
+        let mut expected = Box::pin(successor.scan(&position, limits, &stalls)).await.unwrap().chunks;
+        for chunk in found.iter_mut().chain(&mut expected) {
+            chunk.after.event_ms = None;
+        }
+
+        assert_eq!(found, expected, "request {number} to {agent}");
+        position.extend(found.into_iter().map(|chunk| (chunk.file, chunk.after)));
+    }
+    assert_eq!(position["sender/sender"].offset, 7);
+}
