@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use tepui_streaming::Job;
 use tepui_tests::harness::{self, eventually, receiver_addresses};
@@ -72,6 +72,64 @@ async fn retiring_every_receivers_agent_while_the_sink_is_down_loses_nothing() -
 
     let status = stream.status(&[]).await?;
     assert!(!status.contains("gone"), "{status}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_records_arrive_once_and_in_order_across_a_restart_of_the_driver() -> anyhow::Result<()> {
+    let parts = Arc::new(Mutex::new(Vec::new()));
+    let received = Arc::clone(&parts);
+    let accept = move |headers: HeaderMap, body: String| {
+        let part = (headers["idempotency-key"].clone(), body);
+        let mut parts = received.lock().unwrap();
+        if !parts.contains(&part) {
+            parts.push(part);
+        }
+        std::future::ready(StatusCode::OK)
+    };
+    let router: Router = Router::new().route("/", post(accept));
+
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let mut server = JoinSet::new();
+    server.spawn(async move { axum::serve(listener, router).await });
+
+    // With default settings, the driver takes such records from the receivers' signals and runs their slots.
+    let job = Job::from_toml_str(&format!(
+        "name = 'events'\nsink = {{ kind = 'webhook', url = 'http://{address}/' }}\n{SOURCE}"
+    ))?;
+    let test = harness::start(harness::stable_options(TEPUI, 1, 2)).await?;
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+
+    let url = eventually("a receiver", || {
+        Box::pin(async {
+            let status: serde_json::Value = stream.status(&["--output", "json"]).await.ok()?.parse().ok()?;
+            status[0]["receivers"][0]["url"].as_str().map(str::to_owned)
+        })
+    })
+    .await?;
+    let http = reqwest::Client::builder().no_proxy().timeout(harness::WAIT_TIMEOUT).build()?;
+
+    let read_output = || String::from_iter(parts.lock().unwrap().iter().map(|(_, body)| body.clone()));
+    let mut sent = String::new();
+    for number in 1..=10_u64 {
+        let record = format!("{{\"n\":{number}}}\n");
+        for _attempt in 0..2 {
+            eventually("an acknowledgement", || async {
+                let request = http.post(&url).header("tepui-sender", "test").header("tepui-number", number);
+                request.body(record.clone()).send().await.ok()?.error_for_status().ok()
+            })
+            .await?;
+        }
+        sent += &record;
+
+        if number == 5 {
+            run_tepui(&test.cluster.masters(), &["restart-driver", "events"]).await?;
+            stream.wait_until("a new driver", |register| register.generation > 1).await?;
+        }
+        eventually("the row", || async { (read_output().len() >= sent.len()).then_some(()) }).await?;
+        assert_eq!(read_output(), sent);
+    }
     Ok(())
 }
 

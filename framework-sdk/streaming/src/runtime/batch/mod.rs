@@ -53,5 +53,6 @@ pub(crate) use plan::plan_next;
 pub(crate) use rejected_rows::collect_rejected_rows;
 pub(crate) use rolled_files::RollRequest;
 pub(crate) use schemas::AttemptError;
+pub(crate) use slot::in_driver::DriverSlot;
 pub use task::SlotFailure;
 pub(crate) use task::{SlotResult, SlotTask};

@@ -2,6 +2,7 @@
 //!
 //! A slot commits nothing, so running it twice only leaves a second set of staged files.
 
+pub(super) mod in_driver;
 pub(super) mod python_calls;
 
 use std::collections::{BTreeMap, BTreeSet};

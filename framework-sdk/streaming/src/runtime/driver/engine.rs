@@ -56,7 +56,7 @@ use crate::connectors::source::{SplitEnumerator, open_enumerator};
 use crate::language::job::{Job, Rules, Signature};
 use crate::operators::StatefulOperators;
 use crate::runtime::batch::pacing::Pacer;
-use crate::runtime::batch::{SlotFailure, SlotResult, SlotTask};
+use crate::runtime::batch::{DriverSlot, SlotFailure, SlotResult, SlotTask};
 use crate::runtime::environment::DriverOptions;
 use crate::storage::probe::{Point, Probe};
 use crate::storage::register::{Register, RegisterExtension, RegisterStore};
@@ -133,6 +133,7 @@ pub(crate) struct Engine<S, X, P> {
     details: DetailsWriter,
     tail: TailBuffer,
     pacer: Pacer,
+    driver_slot: DriverSlot,
     /// `None` before this driver's first scan.
     last_scan: Option<ScanSummary>,
     stalls: StallTracker,
@@ -177,6 +178,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             details: DetailsWriter::new(job),
             tail: TailBuffer::default(),
             pacer: Pacer::default(),
+            driver_slot: DriverSlot::default(),
             last_scan: None,
             stalls,
             delay_ms: 0,

@@ -40,6 +40,7 @@ mod watcher;
 #[cfg(test)]
 pub(crate) use enumerator::sequence_numbers;
 pub(crate) use keeper::ReplicaKeeper;
+pub(crate) use reader::ChunkReader;
 
 const ENDED_PREFIX: &str = "ended/";
 const LOST_PREFIX: &str = "lost/";

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::connectors::source::kafka::Message;
-use crate::connectors::source::{FileHints, RangeReader, RawRecords, SourceError};
+use crate::connectors::source::{Chunk, FileHints, RangeReader, RawRecords, SourceError};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Range;
 use crate::storage::wal::block::{WalLine, parse_lines};
@@ -122,6 +122,25 @@ impl WalRangeReader {
                 }
             }
         }
+    }
+}
+
+/// Reads ranges from the chunks of the scan that they were planned from.
+pub(crate) struct ChunkReader(pub(crate) Vec<Chunk>);
+
+impl RangeReader for ChunkReader {
+    fn read_next(&mut self, range: &Range, at: &mut u64, _: FileHints) -> Result<RawRecords, SourceError> {
+        let found = self.0.iter().filter(|chunk| chunk.file == range.file).find_map(|chunk| {
+            let start = range.start.checked_sub(chunk.start)? as usize;
+            chunk.data.get(start..start + (range.end - range.start) as usize)
+        });
+        let Some(bytes) = found.filter(|bytes| crc32fast::hash(bytes) == range.crc) else {
+            let detail = "the scan does not have the planned range".to_owned();
+            return Err(SourceError::Changed { file: range.file.clone(), detail });
+        };
+
+        *at = range.end;
+        parse_records(range, &Bytes::copy_from_slice(bytes)).map(RawRecords::Messages)
     }
 }
 

@@ -18,7 +18,7 @@ use crate::language::job::SinkCapability;
 use crate::runtime::batch::local_times::{self, LocalHistory};
 use crate::runtime::batch::schedule::has_frequent_batches;
 use crate::runtime::batch::screen::screen_rows;
-use crate::runtime::batch::{self, BatchOutcome, SlotResult, SlotTask, backpressure};
+use crate::runtime::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::runtime::driver::EngineError;
 use crate::runtime::driver::deduplication::Deduplication;
 use crate::runtime::driver::merge::Merger;
@@ -167,9 +167,19 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
 
         let slots = &mut self.setup.slots;
+        let driver_slot = &mut self.driver_slot;
+        let probe = &self.setup.probe;
+        let executing = Box::pin(async move {
+            let Some(result) = driver_slot.run(&work.tasks, started).await else {
+                return slots.run(work, stalls).await;
+            };
+            let reached = probe.reach(Point::MidSlots, work.batch).await;
+            reached.map(|()| vec![result]).map_err(|stopped| SlotFailure::transient(stopped.to_string()))
+        });
+
         let merging = Box::pin(early_merge.run(stalls));
         let running = async {
-            let (results, merged) = tokio::join!(slots.run(work, stalls), merging);
+            let (results, merged) = tokio::join!(executing, merging);
             slots_done.cancel();
             (results, merged, started.elapsed())
         };

@@ -94,6 +94,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.register = planned;
         self.extension = extension;
         self.has_unstored_plan = true;
+        self.driver_slot.offer(&self.setup.job, self.setup.disk, scan.chunks);
         Ok(())
     }
 
