@@ -39,6 +39,13 @@ pub trait StateMachine: Send + 'static {
         Bytes::new()
     }
 
+    /// Returns whether the log may use its journal, which makes small commits much cheaper. Releases before 0.4.0
+    /// reject the directory of a replica that crashed with a journal, so the default is false. Called after each
+    /// `apply`; once allowed, the journal is used until the replica stops.
+    fn allows_log_journal(&self) -> bool {
+        false
+    }
+
     /// Replaces the state with a snapshot that covers the log up to and including `last_index`. The bytes are verified
     /// before the call. An error is fatal to the replica and is reported with its text.
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error>;
@@ -52,6 +59,7 @@ pub(crate) trait DynStateMachine: Send + 'static {
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes>;
     fn freeze(&self) -> Frozen;
     fn handle_query(&self, query: &[u8]) -> Bytes;
+    fn is_journal_allowed(&self) -> bool;
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error>;
 }
 
@@ -67,6 +75,10 @@ impl<S: StateMachine> DynStateMachine for S {
 
     fn handle_query(&self, query: &[u8]) -> Bytes {
         StateMachine::answer(self, query)
+    }
+
+    fn is_journal_allowed(&self) -> bool {
+        StateMachine::allows_log_journal(self)
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {

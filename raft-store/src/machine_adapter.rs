@@ -189,10 +189,14 @@ impl StateMachineAdapter {
         let machine = Arc::clone(&self.machine);
         let work = move || {
             let mut machine = lock(&machine);
-            catch_unwind(AssertUnwindSafe(|| machine.apply(commands)))
+            catch_unwind(AssertUnwindSafe(|| (machine.apply(commands), machine.is_journal_allowed())))
                 .map_err(|_| io::Error::other("the state machine panicked"))
         };
-        let responses = crate::env::blocking::run(work).await.map_err(io::Error::other)??;
+        let (responses, is_journal_allowed) =
+            crate::env::blocking::run(work).await.map_err(io::Error::other)??;
+        if is_journal_allowed {
+            self.log.allow_journal();
+        }
 
         if responses.len() != expected {
             let text =

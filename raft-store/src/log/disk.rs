@@ -3,8 +3,8 @@
 //! Implementations block. They are called by one writer thread at a time and by any number of readers, and either make
 //! a whole [`Commit`] durable or fail permanently.
 
-use std::io;
 use std::ops::Range;
+use std::{io, mem};
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,34 @@ pub(crate) struct Commit {
     pub(crate) tail: LogTail,
 }
 
+impl Commit {
+    /// Returns one commit with the effect of the consecutive `commits`, unless there are none.
+    pub(super) fn merge(commits: Vec<Commit>) -> Option<Commit> {
+        let tail = commits.last()?.tail;
+        let mut changes: Vec<LogChange> = commits.into_iter().flat_map(|commit| commit.changes).collect();
+
+        // Nearly every commit replaces these two records, so only the last of each is kept.
+        let mut has_committed = false;
+        let mut has_serials = false;
+        changes.reverse();
+        changes.retain(|change| match change {
+            LogChange::Committed(_) => !mem::replace(&mut has_committed, true),
+            LogChange::PeerSerials(_) => !mem::replace(&mut has_serials, true),
+            _ => true,
+        });
+        changes.reverse();
+        Some(Commit { changes, tail })
+    }
+
+    /// Returns the appended entries.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &RaftEntry> {
+        self.changes.iter().flat_map(|change| match change {
+            LogChange::Append(entries) => entries.as_slice(),
+            _ => &[],
+        })
+    }
+}
+
 /// Verified contents of the log, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredLog {
@@ -81,9 +109,12 @@ pub(crate) trait LogDisk: Send + Sync + 'static {
     /// Makes a commit durable. An error is permanent: the disk contents are unknown afterwards.
     fn commit(&self, commit: &Commit) -> io::Result<()>;
 
-    /// Returns the verified entries in `range`, in order: at least the first, and further ones up to `max_bytes`.
+    /// Returns the verified entries in `range`, in order: at least the first, and otherwise at most `max_bytes`.
     /// Entries that were purged or never written are omitted at either end.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>>;
+
+    /// Lets later commits use the journal, if the backend has one. Does not block.
+    fn allow_journal(&self) {}
 
     /// Returns the size of the files in bytes.
     fn size(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! The file of the log's database. During a commit, a write that finds the disk full waits for space.
+//! The file of the log's database or journal. During a commit, a write that finds the disk full waits for space.
 //!
 //! A disk can fill up before the storage monitor releases the reserve, and redb is unusable after any I/O error.
 //! Repeating a write at a fixed offset is safe. A sync is never repeated: after its failure, the contents are unknown.

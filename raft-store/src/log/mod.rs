@@ -9,6 +9,8 @@ mod disk;
 pub(crate) mod faults;
 mod file;
 mod guard;
+mod journal;
+mod journaled_disk;
 pub(crate) mod latency;
 mod memory;
 mod open;
@@ -168,6 +170,11 @@ impl LogStore {
             self.enqueue_with_waiter(&mut memory, LogChange::Identity(identity))
         };
         wait.await.unwrap_or_else(|_| Err(closed_error()))
+    }
+
+    /// See [`StateMachine::allows_log_journal`](crate::StateMachine::allows_log_journal).
+    pub(crate) fn allow_journal(&self) {
+        self.disk.allow_journal();
     }
 
     /// Returns the size of the log files in bytes.

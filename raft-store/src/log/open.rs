@@ -1,4 +1,5 @@
-//! Log creation and recovery: reads and verifies the whole log and checks it against the guard file.
+//! Log creation and recovery: reads and verifies the whole log, checks it against the guard file, and replays the
+//! journal.
 //!
 //! Any inconsistency is an error that names the file and the reason. The first commit of a new log records its node ID.
 
@@ -11,6 +12,8 @@ use tepui_std_ext::fs::sync_dir;
 use super::disk::{Commit, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog};
 use super::faults::FaultInjector;
 use super::guard::{GuardError, GuardFile};
+use super::journal;
+use super::journaled_disk::JournaledDisk;
 use super::redb_disk::{RedbDisk, RedbOpenError};
 use super::{CACHE_BYTES, LogStore};
 use crate::codec::FORMAT_VERSION;
@@ -24,6 +27,8 @@ pub(super) const LOG_FILE: &str = "log.redb";
 const TEMP_FILE: &str = "log.redb.new";
 /// File name of the guard file.
 pub(super) const GUARD_FILE: &str = "log.guard";
+/// File name of the journal.
+pub(super) const JOURNAL_FILE: &str = "log.journal";
 
 /// Opens or creates the log in `dir`.
 pub(crate) fn open(
@@ -48,6 +53,7 @@ fn open_for_node(
 ) -> Result<LogStore, OpenError> {
     let file = dir.join(LOG_FILE);
     let guard_file = dir.join(GUARD_FILE);
+    let journal_file = dir.join(JOURNAL_FILE);
     let guard = read_guard(&guard_file)?;
 
     if !has_content(&file)? {
@@ -60,6 +66,13 @@ fn open_for_node(
             return Err(corrupt_error(&file, format!("it is missing or empty, {text}")));
         }
 
+        if has_content(&journal_file)? {
+            return Err(corrupt_error(
+                &file,
+                "it is missing or empty, although its journal exists".to_owned(),
+            ));
+        }
+
         let Some(node_id) = node_id else {
             return Err(OpenError::Foreign { file, reason: "there is no log".to_owned() });
         };
@@ -67,10 +80,13 @@ fn open_for_node(
     }
 
     let disk = open_disk(dir, &file)?;
-    let mut recovered = disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(&file, corruption.0))?;
-    check_guard(&recovered, guard).map_err(|mismatch| {
-        let culprit = if guard.is_some() { &file } else { &guard_file };
-        corrupt_error(culprit, mismatch.to_string())
+    let mut recovered = recover(&disk, &file)?;
+    let journaled = read_journal(&journal_file, recovered.tail)?;
+    let tail = journaled.as_ref().map_or(recovered.tail, |commit| commit.tail);
+    check_guard(tail, guard).map_err(|mismatch| match guard {
+        None => corrupt_error(&guard_file, mismatch.to_string()),
+        Some(_) if journal_file.exists() => corrupt_error(&file, format!("with {JOURNAL_FILE}, {mismatch}")),
+        Some(_) => corrupt_error(&file, mismatch.to_string()),
     })?;
 
     let owner = recovered.identity.as_ref().map(|identity| identity.node_id);
@@ -90,12 +106,42 @@ fn open_for_node(
         }
     }
 
+    if let Some(commit) = journaled {
+        drop(recovered);
+        disk.commit(&commit).map_err(|e| io_error(&file, e))?;
+        recovered = recover(&disk, &file)?;
+    }
+    remove_journal(&journal_file).map_err(|e| io_error(&journal_file, e))?;
+
     // This overwrites the guard, so it comes after every check: the evidence of lost commits must survive a rejected
     // start.
     let guard = GuardFile::open(&guard_file, recovered.tail).map_err(|e| io_error(&guard_file, e))?;
-    let disk = Arc::new(disk.with_guard(guard).with_faults(faults));
+    let disk = Arc::new(JournaledDisk::new(disk, guard, journal_file, faults));
     let name = format!("log-{}", node_id.or(owner).unwrap_or_default());
     LogStore::start(disk, recovered, name, fatal).map_err(|e| io_error(&file, e))
+}
+
+fn recover(disk: &RedbDisk, file: &Path) -> Result<RecoveredLog, OpenError> {
+    disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(file, corruption.0))
+}
+
+/// Returns what the journal adds to a database that ends at `tail`.
+fn read_journal(file: &Path, tail: LogTail) -> Result<Option<Commit>, OpenError> {
+    if !has_content(file)? {
+        return Ok(None);
+    }
+
+    let bytes = std::fs::read(file).map_err(|e| io_error(file, e))?;
+    let commits = journal::read_commits(&bytes, tail.serial);
+    commits.map(Commit::merge).map_err(|e| corrupt_error(file, e.to_string()))
+}
+
+/// Each process starts a new journal, because its first commit reuses the serial of a torn one.
+fn remove_journal(file: &Path) -> io::Result<()> {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 fn read_guard(file: &Path) -> Result<Option<LogTail>, OpenError> {
@@ -164,8 +210,7 @@ pub(super) enum GuardMismatch {
     DifferentCommit { serial: u64 },
 }
 
-pub(super) fn check_guard(recovered: &RecoveredLog, guard: Option<LogTail>) -> Result<(), GuardMismatch> {
-    let tail = recovered.tail;
+pub(super) fn check_guard(tail: LogTail, guard: Option<LogTail>) -> Result<(), GuardMismatch> {
     let Some(guard) = guard else {
         // The guard is created right after the first commit.
         if tail.serial > 1 {

@@ -1,5 +1,4 @@
-//! Log backend on redb: one table of entries, two of metadata, and one transaction per commit. Also measures commit
-//! latency.
+//! Log backend on redb: one table of entries, two of metadata, and one transaction per commit.
 //!
 //! If the newer of redb's two commit slots fails verification, redb falls back to the older one. That is correct for a
 //! commit interrupted by a crash, but loses data if the commit was acknowledged. To distinguish the two cases, every
@@ -20,10 +19,7 @@ use redb::{
 use tepui_std_ext::sync::{read_lock, write_lock};
 
 use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog};
-use super::faults::FaultInjector;
 use super::file::LogFile;
-use super::guard::GuardFile;
-use super::latency::LatencyTracker;
 use crate::codec::{self, CodecError, LogIdRecord};
 use crate::types::RaftEntry;
 
@@ -49,10 +45,7 @@ const PAGE_CACHE_BYTES: usize = 16 << 20;
 /// Log backend on a redb database.
 pub(crate) struct RedbDisk {
     database: RwLock<Option<Database>>,
-    guard: Option<GuardFile>,
     path: Option<PathBuf>,
-    latency: LatencyTracker,
-    faults: FaultInjector,
     /// Shared with the file. Opening and closing do not wait.
     waits_for_space: Arc<AtomicBool>,
 }
@@ -105,27 +98,17 @@ impl RedbDisk {
         };
 
         let database = RwLock::new(Some(database));
-        Ok(RedbDisk {
-            database,
-            guard: None,
-            path: None,
-            latency: LatencyTracker::new(),
-            faults: FaultInjector::default(),
-            waits_for_space: Arc::default(),
-        })
+        Ok(RedbDisk { database, path: None, waits_for_space: Arc::default() })
     }
 
-    /// Records every later commit in the guard file as well, and lets it wait for free space.
-    pub(crate) fn with_guard(mut self, guard: GuardFile) -> RedbDisk {
-        self.guard = Some(guard);
-        self.waits_for_space.store(true, Ordering::Relaxed);
-        self
+    /// Sets whether a write to a full disk waits for free space.
+    pub(super) fn set_waits_for_space(&self, waits: bool) {
+        self.waits_for_space.store(waits, Ordering::Relaxed);
     }
 
-    /// Enables fault injection, for tests.
-    pub(crate) fn with_faults(mut self, faults: FaultInjector) -> RedbDisk {
-        self.faults = faults;
-        self
+    /// Returns that setting, to share it with another file.
+    pub(super) fn waits_for_space(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.waits_for_space)
     }
 
     /// Runs `f` on the database and converts a panic into an error.
@@ -271,9 +254,6 @@ impl LogDisk for RedbDisk {
     }
 
     fn commit(&self, commit: &Commit) -> io::Result<()> {
-        let _timer = self.latency.start_timer();
-        self.faults.before_sync()?;
-
         self.run(|db| {
             let txn = db.begin_write()?;
             {
@@ -314,10 +294,7 @@ impl LogDisk for RedbDisk {
             }
             txn.commit()?;
             Ok(())
-        })?;
-
-        // The guard follows the commit: at the next start, a guard that is ahead of the log means lost commits.
-        self.guard.as_ref().map_or(Ok(()), |guard| guard.write(commit.tail))
+        })
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
@@ -351,12 +328,7 @@ impl LogDisk for RedbDisk {
         self.path.as_ref().and_then(|path| std::fs::metadata(path).ok()).map_or(0, |meta| meta.len())
     }
 
-    fn latency(&self) -> Option<&LatencyTracker> {
-        Some(&self.latency)
-    }
-
     fn close(&self) {
-        self.waits_for_space.store(false, Ordering::Relaxed);
         let taken = write_lock(&self.database).take();
         // Closing writes to the file, but a failure no longer matters.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(taken)));

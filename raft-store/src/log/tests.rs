@@ -2,6 +2,7 @@
 
 mod crash;
 mod exhaustive;
+mod journal;
 mod writer;
 
 use std::collections::BTreeMap;

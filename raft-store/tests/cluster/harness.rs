@@ -45,6 +45,10 @@ impl StateMachine for Journal {
         responses
     }
 
+    fn allows_log_journal(&self) -> bool {
+        true
+    }
+
     fn freeze(&self) -> Self::Frozen {
         self.applied.lock().unwrap().clone()
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use tepui_raft_store::{Entry, NodeId, StateMachine};
-use tepui_scheduler_core::registry::decode_envelope;
+use tepui_scheduler_core::registry::{DURABILITY_LEVEL, decode_envelope};
 use tepui_scheduler_core::{Operation, Outcome, Registry};
 
 use crate::replication::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
@@ -150,6 +150,11 @@ impl StateMachine for Registrar {
     fn answer(&self, request: &[u8]) -> Bytes {
         let report = self.applied_state.reports.respond(request);
         report.unwrap_or_else(|| self.checker.results.respond(self.node_id, request))
+    }
+
+    fn allows_log_journal(&self) -> bool {
+        // Below this level, a master can return to a release without the journal, even after a crash.
+        self.registry.feature_level >= DURABILITY_LEVEL
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {

@@ -34,6 +34,10 @@ impl StateMachine for Counter {
         vec![Bytes::new(); entries.len()]
     }
 
+    fn allows_log_journal(&self) -> bool {
+        true
+    }
+
     fn freeze(&self) -> u64 {
         self.0
     }

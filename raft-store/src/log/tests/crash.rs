@@ -33,7 +33,7 @@ pub(super) struct DiskState {
     /// Writes since the last sync: length changes, or bytes at an offset.
     pub(super) unsynced: Vec<DiskWrite>,
     /// Operations left until the disk fails.
-    operations_left: u64,
+    pub(super) operations_left: u64,
     pub(super) operations: u64,
 }
 

@@ -130,7 +130,7 @@ fn is_intact_or_rejected(bytes: Vec<u8>, model: &LogModel, what: &str) -> bool {
     let guard = LogTail { serial: model.serial, last: model.last() };
     let Ok(disk) = RedbDisk::open_backend(CrashingDisk::new(bytes, u64::MAX)) else { return false };
     let Ok(recovered) = disk.recover(usize::MAX) else { return false };
-    if check_guard(&recovered, Some(guard)).is_err() {
+    if check_guard(recovered.tail, Some(guard)).is_err() {
         return false;
     }
     assert!(recover_model(&disk) == *model, "{what}: opened with acknowledged data lost or changed");
