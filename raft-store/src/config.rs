@@ -32,6 +32,11 @@ impl std::fmt::Display for Peer {
 /// Upper limit of the election timeout. A longer failover would be an outage.
 const MAX_ELECTION_MS: u64 = 60_000;
 
+const DEFAULT_SNAPSHOT_ENTRIES: u64 = 100_000;
+const DEFAULT_SNAPSHOT_BYTES: u64 = 64 << 20;
+const DEFAULT_KEEP_ENTRIES: u64 = 50_000;
+const DEFAULT_KEEP_BYTES: u64 = 256 << 20;
+
 /// Heartbeat and election timers, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -142,6 +147,9 @@ pub struct Config {
     /// snapshot transfer.
     pub keep_entries: u64,
     /// Limit on the entries retained by `keep_entries`, in bytes of commands.
+    ///
+    /// While this field and the three before it have their defaults, both limits in bytes are lowered to 16 times the
+    /// size of the last snapshot, but not below 16 MiB.
     pub keep_bytes: u64,
     /// Thresholds for free disk space and fsync latency.
     pub disk: DiskLimits,
@@ -166,10 +174,10 @@ impl Config {
             level: 0,
             timing: Timing::default(),
             leader_contact_timeout: Duration::from_secs(1),
-            snapshot_every_entries: 100_000,
-            snapshot_every_bytes: 64 << 20,
-            keep_entries: 50_000,
-            keep_bytes: 256 << 20,
+            snapshot_every_entries: DEFAULT_SNAPSHOT_ENTRIES,
+            snapshot_every_bytes: DEFAULT_SNAPSHOT_BYTES,
+            keep_entries: DEFAULT_KEEP_ENTRIES,
+            keep_bytes: DEFAULT_KEEP_BYTES,
             disk: DiskLimits::default(),
             faults: None,
             max_command_bytes: 1 << 20,
@@ -220,6 +228,14 @@ impl Config {
             return invalid("the snapshot interval must be at least one entry and one byte".to_owned());
         }
         Ok(())
+    }
+
+    /// Returns whether the application has left the length of the log to the store.
+    pub(crate) fn has_default_retention(&self) -> bool {
+        self.snapshot_every_entries == DEFAULT_SNAPSHOT_ENTRIES
+            && self.snapshot_every_bytes == DEFAULT_SNAPSHOT_BYTES
+            && self.keep_entries == DEFAULT_KEEP_ENTRIES
+            && self.keep_bytes == DEFAULT_KEEP_BYTES
     }
 
     /// Returns how recently a peer must have responded to count as reachable.

@@ -368,8 +368,7 @@ async fn start_with_log(
         ClusterIdentity::with_level(config.node_id, config.secret.clone(), log.clone(), config.level);
     let snapshots = open_snapshots(&config, &log, &cluster).await?;
 
-    let snapshot_trigger =
-        Arc::new(SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes));
+    let snapshot_trigger = Arc::new(SnapshotTrigger::from_config(&config));
     let adapter = StateMachineAdapter::open(
         machine,
         log.clone(),

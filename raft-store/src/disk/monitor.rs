@@ -1,4 +1,4 @@
-//! Storage monitor: once a second, checks the disk, trims the log to its size limit and updates the storage metrics.
+//! Storage monitor: once a second, checks the disk, trims the log and its cache, and updates the storage metrics.
 //!
 //! The measurements come from `log/latency.rs`, `space.rs` and `snapshot_policy.rs`. `leadership/succession.rs` acts on
 //! them, in a task of its own because this one may wait for the disk.
@@ -62,6 +62,7 @@ impl StorageMonitor {
             self.check_space().await;
             self.check_latency();
             self.check_commit_stall();
+            self.log.trim_cache();
             self.trim_log().await;
         }
     }
@@ -132,8 +133,10 @@ impl StorageMonitor {
     /// entries.
     async fn trim_log(&self) {
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
-        if let Some(upto) =
-            self.snapshot_trigger.purge_point(self.config.keep_bytes).filter(|upto| Some(*upto) <= snapshot)
+        let keep_bytes = self.snapshot_trigger.scale_limit(self.config.keep_bytes);
+        // Under heavy load, the snapshot is usually behind the purge point.
+        if let Some(upto) = self.snapshot_trigger.purge_point(keep_bytes).min(snapshot)
+            && Some(upto) > self.log.purged().map(|id| id.index)
         {
             // An error means that Raft has stopped, so the log no longer grows.
             drop(self.raft.trigger().purge_log(upto).await);

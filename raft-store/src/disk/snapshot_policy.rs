@@ -2,7 +2,8 @@
 //! Also tracks the log size for purging.
 //!
 //! A large state is snapshotted less often, so that the bytes written for a snapshot never greatly exceed the bytes
-//! logged since the previous one. Other modules take the snapshot and purge the log.
+//! logged since the previous one. A small state needs no long log, because its snapshot is cheaper to send and to load.
+//! Other modules take the snapshot and purge the log.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +12,11 @@ use std::sync::{Mutex, MutexGuard};
 use tepui_std_ext::sync::lock;
 use tokio::sync::Notify;
 
+use crate::config::Config;
+
+/// By default, the log is at most this many times as large as the snapshot, or has [`MIN_LOG_BYTES`].
+const MAX_LOG_FACTOR: u64 = 16;
+const MIN_LOG_BYTES: u64 = 16 << 20;
 /// Snapshots smaller than this many bytes do not lengthen the snapshot interval.
 const SMALL_SNAPSHOT_BYTES: u64 = 16 << 20;
 /// Distance between marks, in bytes of commands.
@@ -23,6 +29,8 @@ const MAX_MARKS: usize = 4096;
 pub(crate) struct SnapshotTrigger {
     every_entries: u64,
     every_bytes: u64,
+    /// Whether a small state lowers the limits in bytes.
+    scales_with_state: bool,
     entries: AtomicU64,
     bytes: AtomicU64,
     /// Size of the last snapshot in bytes.
@@ -50,12 +58,30 @@ impl SnapshotTrigger {
         SnapshotTrigger {
             every_entries,
             every_bytes,
+            scales_with_state: false,
             entries: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             snapshot_bytes: AtomicU64::new(0),
             marks: Mutex::default(),
             due: Notify::new(),
         }
+    }
+
+    pub(crate) fn from_config(config: &Config) -> SnapshotTrigger {
+        SnapshotTrigger {
+            scales_with_state: config.has_default_retention(),
+            ..SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes)
+        }
+    }
+
+    /// Lowers a configured limit in bytes to what the size of the state justifies.
+    pub(crate) fn scale_limit(&self, limit: u64) -> u64 {
+        if !self.scales_with_state {
+            return limit;
+        }
+
+        let justified = self.snapshot_bytes.load(Ordering::Relaxed).saturating_mul(MAX_LOG_FACTOR);
+        limit.min(justified.max(MIN_LOG_BYTES))
     }
 
     /// Counts applied entries up to `last_index` and their bytes. Signals `due` when a limit is reached.
@@ -66,7 +92,8 @@ impl SnapshotTrigger {
 
         let last_size = self.snapshot_bytes.load(Ordering::Relaxed);
         let size = if last_size >= SMALL_SNAPSHOT_BYTES { last_size } else { 0 };
-        if bytes >= self.every_bytes.max(size) || (entries >= self.every_entries && bytes >= size / 4) {
+        let every_bytes = self.scale_limit(self.every_bytes).max(size);
+        if bytes >= every_bytes || (entries >= self.every_entries && bytes >= size / 4) {
             self.due.notify_one();
         }
     }
@@ -169,6 +196,21 @@ mod tests {
         };
         assert!(!is_due(1, 39 << 20) && is_due(1, 40 << 20));
         assert!(!is_due(10, 9 << 20) && is_due(10, 10 << 20));
+    }
+
+    #[test]
+    fn a_small_state_has_a_short_log_by_default() {
+        let config = Config::new(1, "/nowhere", ([127, 0, 0, 1], 0).into(), crate::Peer::default());
+        let trigger = SnapshotTrigger::from_config(&config);
+        trigger.record_applied(0, 1, 16 << 20);
+        assert!(trigger.due().now_or_never().is_some());
+        for (snapshot, kept) in [(47_000, 16 << 20), (4 << 20, 64 << 20), (1 << 30, 256 << 20)] {
+            trigger.record_snapshot_size(snapshot);
+            assert_eq!(trigger.scale_limit(config.keep_bytes), kept);
+        }
+
+        let configured = SnapshotTrigger::from_config(&Config { keep_entries: 200_000, ..config });
+        assert_eq!(configured.scale_limit(256 << 20), 256 << 20);
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub(super) struct LogMemory {
     cache: VecDeque<CachedEntry>,
     weight: usize,
     limit: usize,
+    /// Index of the first entry that was not committed at the last `trim`.
+    trim_end: u64,
     /// Serials of the latest requested write and the latest durable write.
     requested: u64,
     durable: u64,
@@ -71,6 +73,7 @@ impl LogMemory {
             weight: cache.iter().map(|c| c.weight).sum(),
             cache,
             limit,
+            trim_end: 0,
             requested: 0,
             durable: 0,
             truncations: 0,
@@ -178,11 +181,22 @@ impl LogMemory {
         self.cache.iter().skip(skip).take_while(fits).map(|c| c.entry.clone()).collect()
     }
 
-    /// Drops the oldest durable entries while the cache is over its limit.
+    /// Shrinks the cache towards `limit`, by entries that were committed at the previous call.
+    pub(super) fn trim(&mut self, limit: usize) {
+        self.evict(limit, self.trim_end);
+        self.trim_end = self.committed.map_or(0, |id| id.index + 1);
+    }
+
     fn shrink(&mut self) {
-        while self.weight > self.limit
+        self.evict(self.limit, u64::MAX);
+    }
+
+    /// Drops the oldest durable entries before the index `end` while the cache is over `limit`.
+    fn evict(&mut self, limit: usize, end: u64) {
+        while self.weight > limit
             && let Some(oldest) = self.cache.front()
             && oldest.serial <= self.durable
+            && oldest.entry.log_id.index < end
         {
             self.weight -= oldest.weight;
             self.cache.pop_front();
@@ -219,6 +233,19 @@ mod tests {
         assert_eq!(m.first_cached(), 5, "the first write is durable, the second is not");
         m.mark_durable(second);
         assert_eq!(m.first_cached(), 7);
+    }
+
+    #[test]
+    fn trimming_spares_entries_that_are_recent_or_not_durable() {
+        let mut m = LogMemory::new(RecoveredLog::default(), usize::MAX);
+        m.append(&entries(0..3), 1);
+        m.append(&entries(3..10), 2);
+        m.set_committed(Some(LogIdRecord { term: 1, node: 1, index: 5 }));
+        for (durable, limit, first_cached) in [(1, 0, 0), (1, 0, 3), (2, 6000, 4), (2, 0, 6)] {
+            m.mark_durable(durable);
+            m.trim(limit);
+            assert_eq!(m.first_cached(), first_cached);
+        }
     }
 
     #[test]

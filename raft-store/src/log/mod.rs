@@ -49,6 +49,8 @@ use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
 
 /// Size of the cache of latest entries, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
+/// Size to which the cache shrinks once its entries have been committed for a while.
+const TRIMMED_CACHE_BYTES: usize = 1 << 20;
 /// Size limit of one read for replication or apply, in bytes.
 const MAX_READ_BYTES: usize = 4 << 20;
 
@@ -170,6 +172,11 @@ impl LogStore {
             self.enqueue_with_waiter(&mut memory, LogChange::Identity(identity))
         };
         wait.await.unwrap_or_else(|_| Err(closed_error()))
+    }
+
+    /// Evicts entries that were already committed at the previous call. Only a lagging replica still needs them.
+    pub(crate) fn trim_cache(&self) {
+        self.memory().trim(TRIMMED_CACHE_BYTES);
     }
 
     /// See [`StateMachine::allows_log_journal`](crate::StateMachine::allows_log_journal).

@@ -40,7 +40,7 @@ mod key {
 }
 
 /// Size of redb's page cache. Recent entries have a separate cache in the log store.
-const PAGE_CACHE_BYTES: usize = 16 << 20;
+const PAGE_CACHE_BYTES: usize = 2 << 20;
 
 /// Log backend on a redb database.
 pub(crate) struct RedbDisk {

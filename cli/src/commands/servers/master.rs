@@ -186,7 +186,8 @@ struct TimerArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     raft_snapshot_entries: Option<u64>,
     /// Number of Raft log entries to retain behind a snapshot, up to 256 MiB. A master that lags further catches up
-    /// from the snapshot [default: 50000].
+    /// from the snapshot. While this flag and --raft-snapshot-entries have their defaults, a small state lowers both
+    /// sizes to as little as 16 MiB [default: 50000].
     #[arg(long, value_name = "N")]
     raft_keep_entries: Option<u64>,
     /// Allow frameworks and drivers to run as the user `root` [default: true].
