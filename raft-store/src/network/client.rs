@@ -85,7 +85,7 @@ struct Shared {
     append_timeout: Duration,
     /// Limit on the time that a small request gets for the distance to its peer.
     max_distance_allowance: Duration,
-    /// How long a new commit index waits for entries that can carry it.
+    /// How long a new commit index waits for entries that can carry it. After a longer wait, a heartbeat would be due.
     commit_notice_delay: Duration,
     /// Peers that rejected a request, so that each is logged once.
     rejected_by: Mutex<BTreeSet<NodeId>>,
@@ -110,7 +110,7 @@ impl Network {
                 transport,
                 append_timeout: Duration::from_millis(config.timing.election_max_ms * 4),
                 max_distance_allowance: config.timing.max_round_trip() * 2,
-                commit_notice_delay: Duration::from_millis(config.timing.heartbeat_ms) / 2,
+                commit_notice_delay: Duration::from_millis(config.timing.heartbeat_ms),
                 rejected_by: Mutex::new(BTreeSet::new()),
             }),
         }
