@@ -17,6 +17,7 @@ use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 
+use crate::meter::read_counter;
 use crate::{Figure, Settings};
 
 const COMMAND_BYTES: usize = 256;
@@ -61,6 +62,10 @@ struct Measurements {
     single_ms: Vec<f64>,
     /// Commands per second with many clients, one sample per second of the run.
     rates: Vec<f64>,
+    /// What the leader writes to disk for each command with one client.
+    written_kb: f64,
+    /// Size of the leader's log at the end.
+    log_mib: f64,
 }
 
 /// Entry point of one Raft node process: `bench raft-node <id> <dir> <peer ports>`.
@@ -106,10 +111,16 @@ async fn serve(arguments: &[String]) -> anyhow::Result<()> {
     let line =
         tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.context("no duration")??;
     let seconds: u64 = line.trim().parse().context("read the duration")?;
-    let measured = Measurements {
-        single_ms: measure_latency(&store, &lead, Duration::from_secs(seconds)).await?,
-        rates: measure_throughput(&store, &lead, seconds).await?,
-    };
+
+    let pid = i32::try_from(std::process::id())?;
+    let read_written_bytes = || read_counter(pid, "io", "write_bytes:").context("read the I/O counters");
+    let bytes_before = read_written_bytes()?;
+    let single_ms = measure_latency(&store, &lead, Duration::from_secs(seconds)).await?;
+    let written_kb = (read_written_bytes()? - bytes_before) / 1e3 / single_ms.len() as f64;
+
+    let rates = measure_throughput(&store, &lead, seconds).await?;
+    let log_mib = store.storage().log_bytes as f64 / 1024.0 / 1024.0;
+    let measured = Measurements { single_ms, rates, written_kb, log_mib };
     println!("{}", serde_json::to_string(&measured)?);
     Ok(())
 }
@@ -200,5 +211,7 @@ pub(crate) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
             "p50 <= 2",
             measured.single_ms,
         ),
+        Figure::single("P13", "raft-store, one client: written for a command", "KB", "", measured.written_kb),
+        Figure::single("P13", "raft-store: size of the log at the end", "MiB", "", measured.log_mib),
     ])
 }
