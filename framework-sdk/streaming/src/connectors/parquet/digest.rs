@@ -6,7 +6,7 @@
 //! A digest depends on the values alone: not on codec, encoding, row groups, the width of a number or the unit of a
 //! timestamp. It detects accidents, and is no defense against a file that was made to collide.
 
-use super::scalar::{DenseValues, Scalar};
+use super::scalar::{DenseValues, OrdinaryTime, Scalar};
 
 pub(crate) const DIGEST_BYTES: u64 = 8;
 /// The size that counts for a value, in addition to its text.
@@ -42,24 +42,31 @@ impl RowDigests {
     /// Adds the value of the next column to a row.
     #[inline(always)]
     pub(super) fn add(&mut self, row: usize, value: Scalar<'_>) {
-        let digest = &mut self.digests[row];
-        *digest = mix(u64::from_le_bytes(*digest), hash_scalar(value)).to_le_bytes();
-        self.sizes[row] += match value {
-            Scalar::Text(bytes) | Scalar::Rendered(bytes) => VALUE_BYTES + bytes.len(),
-            Scalar::Entry(entry) => VALUE_BYTES + entry.text.len(),
-            _ => VALUE_BYTES,
-        };
+        add_value(&mut self.digests[row], &mut self.sizes[row], value);
     }
 
     /// Adds the values of the next column to all rows.
     pub(super) fn add_dense(&mut self, values: DenseValues<'_>) {
-        values.read(
-            #[inline(always)]
-            |row, value| {
-                self.add(row, value);
-                true
-            },
-        );
+        match values {
+            DenseValues::Ints(numbers) => self.add_each(numbers, Scalar::Int),
+            DenseValues::Times { ticks, digits: 3, is_utc } => self.add_times::<1000>(ticks, is_utc),
+            DenseValues::Times { ticks, digits: 6, is_utc } => self.add_times::<1_000_000>(ticks, is_utc),
+            DenseValues::Times { ticks, is_utc, .. } => self.add_times::<1_000_000_000>(ticks, is_utc),
+            DenseValues::Entries { dictionary, indexes } => {
+                self.add_each(indexes, |index| Scalar::Entry(&dictionary[index as usize]));
+            }
+        }
+    }
+
+    fn add_times<const PER_SECOND: u64>(&mut self, ticks: &[i64], is_utc: bool) {
+        self.add_each(ticks, |ticks| Scalar::Time(OrdinaryTime::from_dense::<PER_SECOND>(ticks, is_utc)));
+    }
+
+    #[inline(always)]
+    fn add_each<'a, T: Copy>(&mut self, values: &[T], to_scalar: impl Fn(T) -> Scalar<'a>) {
+        for ((digest, size), value) in self.digests.iter_mut().zip(&mut self.sizes).zip(values) {
+            add_value(digest, size, to_scalar(*value));
+        }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -74,6 +81,16 @@ impl RowDigests {
     pub(crate) fn sizes(&self) -> &[usize] {
         &self.sizes
     }
+}
+
+#[inline(always)]
+fn add_value(digest: &mut [u8; DIGEST_BYTES as usize], size: &mut usize, value: Scalar<'_>) {
+    *digest = mix(u64::from_le_bytes(*digest), hash_scalar(value)).to_le_bytes();
+    *size += match value {
+        Scalar::Text(bytes) | Scalar::Rendered(bytes) => VALUE_BYTES + bytes.len(),
+        Scalar::Entry(entry) => VALUE_BYTES + entry.text.len(),
+        _ => VALUE_BYTES,
+    };
 }
 
 #[inline(always)]
@@ -113,4 +130,35 @@ pub(super) fn hash_bytes(bytes: &[u8]) -> u64 {
 fn mix(state: u64, word: u64) -> u64 {
     let product = u128::from(state ^ word) * u128::from(MULTIPLIER);
     product as u64 ^ (product >> 64) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connectors::parquet::scalar::{ORDINARY_DAYS, ToScalar};
+    use crate::connectors::parquet::schema::Annotation;
+
+    #[test]
+    fn dense_times_have_the_digests_of_single_ones() {
+        for digits in [3, 6, 9] {
+            let annotation = Annotation::Timestamp { digits, is_utc: digits != 6 };
+            let to_ticks = |days: i64| days.saturating_mul(86_400 * 10_i64.pow(digits));
+            let start = to_ticks(ORDINARY_DAYS.start);
+            let end = to_ticks(ORDINARY_DAYS.end);
+            assert!(i64::to_dense(&[0, start - 1], annotation).is_none());
+            assert!(i64::to_dense(&[0, end], annotation).is_none());
+
+            let times = [start, start + 1, -1001, -1, 0, 1_234_567_891, end - 1];
+            let mut dense = RowDigests::new(std::iter::empty());
+            dense.reset(times.len());
+            dense.add_dense(i64::to_dense(&times, annotation).unwrap());
+
+            let mut single = RowDigests::new(std::iter::empty());
+            single.reset(times.len());
+            for (row, ticks) in times.iter().enumerate() {
+                single.add(row, ticks.to_scalar(annotation).unwrap());
+            }
+            assert_eq!((dense.digests, dense.sizes), (single.digests, single.sizes), "{digits} digits");
+        }
+    }
 }

@@ -101,6 +101,15 @@ pub(crate) struct OrdinaryTime {
 }
 
 impl OrdinaryTime {
+    /// Converts a value of [`DenseValues::Times`]. Counted from 1900, it needs only one unsigned division.
+    #[inline(always)]
+    pub(super) fn from_dense<const PER_SECOND: u64>(ticks: i64, is_utc: bool) -> Self {
+        let elapsed = ticks.wrapping_sub(ORDINARY_SECONDS.start * PER_SECOND.cast_signed()).cast_unsigned();
+        let seconds = ORDINARY_SECONDS.start + (elapsed / PER_SECOND).cast_signed();
+        let nanos = (elapsed % PER_SECOND) * (1_000_000_000 / PER_SECOND);
+        Self { seconds, nanos: nanos as u32, is_utc }
+    }
+
     /// Converts the `ticks` of a second with 3, 6 or 9 `digits`.
     #[inline(always)]
     pub(super) fn new(ticks: i128, digits: u32, is_utc: bool) -> Option<Self> {
@@ -165,9 +174,9 @@ impl ToScalar for i64 {
             _ => return None,
         };
 
-        let extremes = [*values.iter().min()?, *values.iter().max()?];
-        let is_ordinary =
-            extremes.iter().all(|ticks| OrdinaryTime::new((*ticks).into(), digits, is_utc).is_some());
+        let per_second = 10_i64.pow(digits);
+        let ordinary = ORDINARY_SECONDS.start * per_second..ORDINARY_SECONDS.end.saturating_mul(per_second);
+        let is_ordinary = values.iter().all(|ticks| ordinary.contains(ticks));
         is_ordinary.then_some(DenseValues::Times { ticks: values, digits, is_utc })
     }
 }

@@ -17,7 +17,7 @@ use crate::connectors::source::format::Layout;
 use crate::connectors::source::format::content::{directory_of, has_digests, open_parquet};
 use crate::connectors::source::format::layout::Remainder;
 use crate::connectors::source::scan::{Chunk, ScanLimits};
-use crate::language::job::Source;
+use crate::language::job::{MAX_BATCH_RECORDS, Source};
 use crate::storage::InputFile;
 use crate::storage::backends::bucket::ObjectReader;
 use crate::storage::file_index::{FileStamp, Fingerprint, ReadContent, TrackedFile};
@@ -91,7 +91,8 @@ impl ParquetFile {
         limits: ScanLimits,
     ) -> Result<(Chunk, u64), SourceError> {
         let end_row = entry.records.saturating_add(limits.records);
-        let mut data = Vec::new();
+        let rows = end_row.min(self.rows.count_rows()).saturating_sub(entry.records);
+        let mut data = Vec::with_capacity(rows.min(MAX_BATCH_RECORDS) as usize * STRIDE);
         let mut bytes = 0;
         while entry.records < end_row && bytes < limits.bytes {
             let first = self.rows.load_row(entry.records).map_err(SourceError::io(&self.name))?;
@@ -126,7 +127,7 @@ impl ParquetFile {
         entry.offset = entry.records * DIGEST_BYTES;
         entry.done = entry.records >= self.rows.count_rows();
 
-        let ends = (1..=data.len() / STRIDE).map(|rows| rows * STRIDE).collect();
+        let ends = (0..data.len() / STRIDE).map(|row| (row + 1) * STRIDE).collect();
         let chunk =
             Chunk { start, data, ends, ..Chunk::without_records(self.name.clone(), entry.position()) };
         Ok((chunk, bytes))
