@@ -20,7 +20,7 @@ mod group_cache;
 use std::iter;
 use std::sync::Arc;
 
-pub(crate) use self::group_cache::GroupCache;
+pub(crate) use self::group_cache::{CodedColumns, GroupCache};
 use super::accumulate::{Accumulator, Overflow, PRECISE_SCALE, is_average, round_to_column};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::{FixedWindows, RecentStart};

@@ -24,7 +24,7 @@ mod zeroed;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;
-pub(crate) use aggregate::{Aggregator, GroupCache, Observed, watermark_ms};
+pub(crate) use aggregate::{Aggregator, CodedColumns, GroupCache, Observed, watermark_ms};
 pub(crate) use deduplicate::{Deduplicator, Duplicates, NumberedKey, RowReader, SeenKey, SeenKeys, pack_row};
 pub(crate) use groups::{GroupId, GroupLayout, GroupTable, StoredGroup, merge_sorted};
 pub(crate) use output::{BadGroup, GroupOutput};

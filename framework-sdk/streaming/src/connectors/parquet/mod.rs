@@ -40,7 +40,7 @@ pub(crate) use reader::{
     DigestStream, RowReader, list_map_values, open_rows, open_rows_under, read_durations, read_schema,
 };
 pub(crate) use render::HYBRID_CALENDAR_MARK;
-pub(crate) use scalar::{DenseValues, OrdinaryTime, Scalar};
+pub(crate) use scalar::{DenseValues, DictionaryEntry, OrdinaryTime, Scalar};
 pub(crate) use writer::{ColumnBuffers, ParquetWriter, write_file};
 
 fn invalid_data(message: String) -> io::Error {

@@ -1,5 +1,6 @@
 //! Field decoding: parses text fields into typed values according to the job's columns, and extracts the event time.
 
+mod direct;
 mod hint;
 mod local_times;
 mod scalars;
@@ -12,6 +13,7 @@ use std::cell::Cell;
 
 use tepui_std_ext::text::format_count;
 
+pub(crate) use self::direct::DirectColumns;
 use self::local_times::LocalTimes;
 use self::times::KnownDate;
 use super::format::{FormatError, JsonDecoder, may_have_non_finite, replace_non_finite};

@@ -156,6 +156,36 @@ impl GroupLayout {
         Ok(())
     }
 
+    /// Returns whether all accumulators are counts and exact sums.
+    pub(crate) fn is_inline(&self) -> bool {
+        self.external.is_empty()
+    }
+
+    /// Adds `count` rows without nulls to the inline accumulators. `sums` has one for each input that has a column.
+    pub(super) fn add_totals(
+        &self,
+        inline: &mut [u8],
+        inputs: &[InputColumns],
+        count: u64,
+        sums: &[i128],
+    ) -> Result<(), Overflow> {
+        let mut sums = sums.iter().copied();
+        for ((_, cell), input) in self.cells.iter().zip(inputs) {
+            let sum = input.value.and_then(|_| sums.next()).unwrap_or(0);
+            match *cell {
+                Cell::Count(at) => add_count(inline, at, count)?,
+                Cell::Sum(at) => add_sum(inline, at, sum)?,
+                Cell::Avg(at) => {
+                    add_sum(inline, at, sum)?;
+                    add_count(inline, at + SUM_BYTES, count)?;
+                }
+                Cell::NullableSum(at) => add_nullable_sum(inline, at, sum)?,
+                Cell::External(_) => unreachable!("only an inline layout has totals"),
+            }
+        }
+        Ok(())
+    }
+
     #[inline(never)]
     fn add_record(&self, accumulator: &mut Accumulator, row: &[Value], time: i64) -> Result<(), Overflow> {
         match (&self.ranker, accumulator) {

@@ -173,6 +173,17 @@ impl GroupTable {
         self.layout.add(self.records.cells(id), inputs, row, time)
     }
 
+    /// See [`GroupLayout::add_totals`].
+    pub(super) fn add_totals(
+        &mut self,
+        id: GroupId,
+        inputs: &[InputColumns],
+        count: u64,
+        sums: &[i128],
+    ) -> Result<(), Overflow> {
+        self.layout.add_totals(self.records.cells(id).inline, inputs, count, sums)
+    }
+
     /// Returns the packed key of a row in the buffer `row_key`, which the caller puts back.
     #[inline(always)]
     fn pack_key(&mut self, keys: &[usize], row: &[Value]) -> Vec<u8> {

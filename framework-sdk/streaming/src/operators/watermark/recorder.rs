@@ -92,6 +92,14 @@ impl TimeRecorder {
         self.counted.push(event_ms);
     }
 
+    /// Notes that records were read and have reached the keyed state. Without an event time, they are only counted.
+    pub(crate) fn count_all(&mut self, times_ms: &[i64], has_event_time: bool) {
+        for &time_ms in &times_ms[times_ms.len().saturating_sub(RECENT_RECORDS)..] {
+            self.see(has_event_time.then_some(time_ms));
+            self.count(time_ms);
+        }
+    }
+
     /// Notes that a record is missing from some or all of its windows.
     pub(crate) fn mark_late(&mut self, event_ms: i64) {
         self.late_ms = self.late_ms.max(Some(event_ms));

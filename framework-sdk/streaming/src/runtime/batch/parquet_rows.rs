@@ -4,10 +4,12 @@
 //! releases, offsets count that rendering, so the whole range is rendered and processed like lines instead.
 //!
 //! If rows go straight into an aggregation, the dictionary indexes of their keys find their groups in a [`GroupCache`].
+//! If it only counts and sums, most steps are not even turned into rows.
 
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::fmt::Display;
 
 use super::bad_record::RecordError;
@@ -20,7 +22,7 @@ use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::Row;
 use crate::connectors::source::files::ParquetFile;
 use crate::connectors::source::format::{Decoded, RangeData, RecordDecoder, TypedDecoder};
-use crate::operators::{GroupCache, Observed};
+use crate::operators::{CodedColumns, GroupCache, Observed, Overflow};
 use crate::storage::position::Range;
 
 /// The rows of a file that were decoded last.
@@ -102,7 +104,12 @@ impl SlotRunner {
             let first = start_row + 1;
             return Err(changed(format!("rows {first} to {end_row} do not match the planned checksum")));
         }
-        processed
+        processed?;
+
+        if let Some((cache, groups)) = cache.zip(progress.groups.as_mut()) {
+            cache.flush(groups).map_err(|overflow| SlotFailure::fatal(format!("{name}: {overflow}")))?;
+        }
+        Ok(())
     }
 
     /// Returns `None` unless each record goes to the aggregation as it is, and needs no check of its values.
@@ -128,6 +135,15 @@ impl SlotRunner {
         let Some(decoder) = decoder else { return self.process_rendering(step, task, progress) };
         let codes = cache.as_ref().and_then(|cache| decoder.encode_keys(&step.file.rows, cache.keys()));
         let mut coded = cache.zip(codes);
+        if self.python.is_none()
+            && let Some((cache, codes)) = &mut coded
+            && let Some(added) = self.add_columns(step, decoder, cache, codes, task, progress)
+        {
+            decoder.merge_cut(&mut progress.cut_columns);
+            decoder.merge_absent(&mut progress.absent_columns);
+            return added.map_err(|overflow| step.fail_at(0, &overflow));
+        }
+
         let Some(rows) = decoder.decode(&step.file.rows, &mut progress.local_times.order) else {
             return self.process_rendering(step, task, progress);
         };
@@ -151,6 +167,47 @@ impl SlotRunner {
         decoder.merge_cut(&mut progress.cut_columns);
         decoder.merge_absent(&mut progress.absent_columns);
         Ok(())
+    }
+
+    /// Counts and sums a step by its columns. Returns `None`, and has added nothing, if the job has other aggregates,
+    /// or if a row needs a conversion, is late or is in the future.
+    fn add_columns(
+        &self,
+        step: Step<'_>,
+        decoder: &TypedDecoder<'_>,
+        cache: &mut GroupCache<'_>,
+        key_codes: &[u128],
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Option<Result<(), Overflow>> {
+        let stateful = self.stateful.as_ref()?;
+        let summed = cache.summed_columns()?;
+        let (columns, mut row) = decoder.view_direct(&step.file.rows)?;
+        let addends = summed.iter().map(|index| columns.view_integers(*index)).collect::<Option<Vec<_>>>()?;
+
+        let has_event_time = columns.event_times_ms().is_some();
+        let times_ms: Cow<'_, [i64]> = match columns.event_times_ms() {
+            Some(times_ms) => times_ms.into(),
+            None => {
+                vec![stateful.time_of(None, task.batch_time_ms, task.watermark_ms)?; key_codes.len()].into()
+            }
+        };
+        let widen = |[min, max]: [i64; 2], time: &i64| [min.min(*time), max.max(*time)];
+        let [earliest_ms, latest_ms] = times_ms.iter().fold([i64::MAX, i64::MIN], widen);
+
+        let is_ahead = has_event_time && task.batch_time_ms.is_some_and(|now_ms| latest_ms > now_ms);
+        if is_ahead || task.watermark_ms.is_some_and(|at| stateful.has_closed_window(earliest_ms, at)) {
+            return None;
+        }
+        let starts_ms = cache.list_starts(&times_ms, [earliest_ms, latest_ms], task.watermark_ms)?;
+
+        progress.max_event_ms = progress.max_event_ms.max(has_event_time.then_some(latest_ms));
+        progress.times.count_all(&times_ms, has_event_time);
+
+        let coded = CodedColumns { key_codes, starts_ms: &starts_ms, addends: &addends };
+        Some(cache.add_columns(&mut progress.groups, &coded, &mut row, |index, keys, row| {
+            columns.read_row(index, keys, row);
+        }))
     }
 
     fn process_with_python(

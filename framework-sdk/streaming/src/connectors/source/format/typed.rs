@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::layout::{ColumnOrigin, Layout};
 use crate::connectors::parquet::{DenseValues, RowReader};
-use crate::connectors::source::decode::{FieldParser, Row};
+use crate::connectors::source::decode::{DirectColumns, FieldParser, Row};
 use crate::language::job::Source;
 use crate::language::time::repeated_hour::LocalOrder;
 use crate::language::value::{CutColumns, Value};
@@ -64,6 +64,22 @@ impl<'a> TypedDecoder<'a> {
         Some(rows)
     }
 
+    /// Returns the loaded rows as columns if they need no conversion, and a row with the values that the file lacks.
+    pub(crate) fn view_direct<'r>(
+        &'r self,
+        reader: &'r RowReader,
+    ) -> Option<(DirectColumns<'r>, Vec<Value>)> {
+        let stored =
+            self.stored.iter().enumerate().map(|(position, index)| (*index, reader.view_dense(position)));
+        let columns = DirectColumns::new(&self.parser, stored)?;
+
+        let mut row = vec![Value::Null; self.layout.origins.len()];
+        for &index in &self.missing {
+            row[index] = find_constant(self.layout, &self.parser, index)?;
+        }
+        Some((columns, row))
+    }
+
     /// Returns a code for each loaded row. Rows of this file with equal codes have equal values in the columns `keys`.
     /// Returns `None` unless the file stores those as dictionary indexes or small integers, and none of them as null.
     pub(crate) fn encode_keys(&self, reader: &RowReader, keys: &[usize]) -> Option<Vec<u128>> {
@@ -117,11 +133,7 @@ impl<'a> TypedDecoder<'a> {
         }
 
         for &index in missing.iter() {
-            let value = match &layout.origins[index] {
-                ColumnOrigin::Partition(Some(text)) => parser.parse_plain(index, text),
-                _ => Ok(Value::Null),
-            };
-            let value = value.ok()?;
+            let value = find_constant(layout, parser, index)?;
             for row in rows.iter_mut() {
                 row.values[index].assign(&value);
             }
@@ -144,6 +156,14 @@ impl<'a> TypedDecoder<'a> {
         let names = self.missing.iter().filter(is_absent).map(|index| &self.parser.columns()[*index].name);
         let common = names.filter(|name| absent.as_ref().is_none_or(|before| before.contains(*name)));
         *absent = Some(common.cloned().collect());
+    }
+}
+
+/// Returns the value of a column that the file lacks, unless it is invalid.
+fn find_constant(layout: &Layout, parser: &FieldParser<'_>, index: usize) -> Option<Value> {
+    match &layout.origins[index] {
+        ColumnOrigin::Partition(Some(text)) => parser.parse_plain(index, text).ok(),
+        _ => Some(Value::Null),
     }
 }
 

@@ -395,9 +395,18 @@ fn typed_rows_give_the_results_errors_and_dead_letters_of_their_rendering() {
 
 /// Writes ten hours of unordered events without nulls. Each row group has its own dictionaries.
 fn write_events(dir: &Path, rng: &mut SmallRng) {
-    let schema = "message m { required int64 t (TIMESTAMP(MILLIS, true)); required binary a (UTF8); \
+    write_timed_events(dir, rng, "MILLIS", |rng| rng.random_range(0..10 * HOUR_MS));
+}
+
+fn write_timed_events(
+    dir: &Path,
+    rng: &mut SmallRng,
+    unit: &str,
+    mut next_time: impl FnMut(&mut SmallRng) -> i64,
+) {
+    let schema = "message m { required int64 t (TIMESTAMP(@, true)); required binary a (UTF8); \
                   required binary b (UTF8); required int64 m; required int64 n; }";
-    let schema = Arc::new(parse_message_type(schema).unwrap());
+    let schema = Arc::new(parse_message_type(&schema.replace('@', unit)).unwrap());
     let mut writer = SerializedFileWriter::new(Vec::new(), schema, Arc::default()).unwrap();
 
     // The last number of the second row group equals 1 in its lower 32 bits.
@@ -407,7 +416,7 @@ fn write_events(dir: &Path, rng: &mut SmallRng) {
             let writer = group.next_column().unwrap().unwrap();
             let leaf = Leaf { writer, max_level: 0, levels: [vec![0; rows], vec![0; rows]] };
             match column {
-                0 => leaf.write::<Int64Type>(|| rng.random_range(0..10 * HOUR_MS)),
+                0 => leaf.write::<Int64Type>(|| next_time(rng)),
                 1 | 2 => leaf.write::<ByteArrayType>(|| (*TEXTS[..6].choose(rng).unwrap()).into()),
                 _ => leaf.write::<Int64Type>(|| *[-1, 1, last_number].choose(rng).unwrap()),
             }
@@ -462,6 +471,55 @@ fn rows_with_key_codes_are_aggregated_like_their_rendering() {
         let codes =
             runner.create_group_cache(9).and_then(|cache| decoder.encode_keys(&file.rows, cache.keys()));
         assert_eq!(codes.is_some(), has_codes, "{keys} {windows}");
+    }
+}
+
+#[test]
+fn columns_are_counted_and_summed_like_their_rendering() {
+    let common = "source.columns = [{ name = 't', type = 'time' }, { name = 'part' }, { name = 'a' }, \
+                  { name = 'b' }, { name = 'm', type = 'int' }, { name = 'n', type = 'int' }]\n\
+                  source.null_values = ['NA', 'null', '']\nsource.on_bad_record = 'skip'\n\
+                  aggregate.values = [{ function = 'sum', column = 'n', as = 'sum' }, \
+                  { function = 'count', as = 'rows' }, { function = 'count', column = 'n', as = 'present' }, \
+                  { function = 'avg', column = 'm', as = 'avg' }]\n";
+    let timed = |window: &str| format!("source.event_time = {{ column = 't', max_ahead = '10m' }}\n{window}");
+    let tumbling = timed("window = { size = '2h', offset = '7m' }");
+
+    for (seed, (windows, keys, unit, ticks_per_ms)) in (0..).zip([
+        (tumbling.clone(), "[]", "MILLIS", 1_i64),
+        (tumbling.clone(), "['a']", "MICROS", 1000),
+        (tumbling, "['a', 'part', 'n', 'b']", "NANOS", 1_000_000),
+        (timed("window = { size = '1h', every = '14m' }"), "['a', 'b']", "MILLIS", 1),
+        (String::new(), "['b', 'a']", "MICROS", 1000),
+    ]) {
+        // An event a minute, from before 1970. One in the second row group has a tick more.
+        let dir = tempfile::tempdir().unwrap();
+        let mut minute: i64 = -10;
+        write_timed_events(dir.path(), &mut SmallRng::seed_from_u64(seed), unit, |_| {
+            minute += 1;
+            minute * 60_000 * ticks_per_ms + i64::from(minute == 300)
+        });
+        let job = create_job(dir.path(), &format!("{common}aggregate.keys = {keys}\n{windows}"));
+        let mut runner = SlotRunner::new(&job, Disk::VOLATILE);
+        let task = plan_tasks(&job, 1000, 1).remove(0);
+
+        // Late rows in the first step, and rows from the future in the last, mix both ways of adding.
+        for (watermark_ms, hours) in [(None, 9), (Some(HOUR_MS / 2), 6), (Some(3 * HOUR_MS), 9)] {
+            let task = SlotTask { watermark_ms, batch_time_ms: Some(hours * HOUR_MS), ..task.clone() };
+            let found = run(&mut runner, &task);
+            assert_eq!(found, run_rendered(&job, &task), "{keys} {windows} {watermark_ms:?}");
+            assert!(found.0.unwrap().delta.is_some());
+        }
+
+        let mut file = runner.parquet.take(&task.ranges[0].file).unwrap();
+        assert!(file.rows.load_step(0, 9).unwrap());
+        let decoder = TypedDecoder::new(&job.source, &file.layout, &file.rows, false).unwrap();
+        let mut cache = runner.create_group_cache(9).unwrap();
+        let codes = decoder.encode_keys(&file.rows, cache.keys()).unwrap();
+        let step = Step { name: FILE, file: &file, first_row: 0 };
+        let added =
+            runner.add_columns(step, &decoder, &mut cache, &codes, &task, &mut SlotProgress::default());
+        assert!(added.is_some(), "{keys} {windows}");
     }
 }
 
