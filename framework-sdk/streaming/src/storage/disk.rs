@@ -11,6 +11,10 @@ use tepui_std_ext::fs::sync_dir;
 
 use super::{FileFault, FileRef, StorageLocation};
 use crate::language::digest::hex_sha256;
+use crate::operators::state::parallel;
+
+/// A file of this size is hashed while its write waits for the storage.
+const LARGE_FILE_BYTES: usize = 1 << 20;
 
 /// Durability mode of file operations. Simulated runs skip fsync, since their crashes never lose the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +67,11 @@ impl Disk {
         name: &str,
         content: &[u8],
     ) -> Result<FileRef, FileFault> {
-        dir.backend().write_new(self, &dir.path.join(name), content)?;
-        Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
+        let write = || dir.backend().write_new(self, &dir.path.join(name), content);
+        let (written, sha256) =
+            parallel::join(content.len() >= LARGE_FILE_BYTES, write, || hex_sha256(content));
+        written?;
+        Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256 })
     }
 
     /// Atomically creates a file readable only by its owner, unless it already exists. A new `dir` is private too.

@@ -197,7 +197,8 @@ impl KeyedState {
             let key = SeenKey::read(keys)?;
             let hash = hash_key(key.values);
             if is_needed(hash) && self.operators.can_match(key) {
-                parts[self.shard_of(hash)].push(NumberedKey { key, position: first_position + count });
+                parts[find_shard(hash, self.shards.len())]
+                    .push(NumberedKey { key, position: first_position + count });
             }
             count += 1;
         }
@@ -277,10 +278,6 @@ impl KeyedState {
         self.operators.aggregator.as_ref().is_some_and(|aggregator| aggregator.is_running())
     }
 
-    pub(crate) fn shard_of(&self, hash: u32) -> usize {
-        hash as usize % self.shards.len()
-    }
-
     /// Sets the watermark, forgets expired seen keys, and returns the groups of each shard that have ended.
     fn take_closed(&mut self, watermark_ms: Option<i64>) -> Vec<Vec<GroupId>> {
         self.watermark_ms = watermark_ms;
@@ -330,6 +327,12 @@ impl KeyedState {
         }
         Ok(windows)
     }
+}
+
+/// Returns the shard of a key, given its shard hash.
+#[inline]
+pub(crate) fn find_shard(hash: u32, shards: usize) -> usize {
+    (hash % shards as u32) as usize
 }
 
 /// Returns the hash function that shards seen keys: the CRC-32 of [`SeenKey::values`]. This is part of the state

@@ -33,6 +33,37 @@ pub(crate) fn map<T: Send, R: Send>(
     results.into_iter().flatten().collect()
 }
 
+/// Runs `first` on this thread, and `second` beside it if the work `is_large`, or else after it.
+pub(crate) fn join<A, B: Send>(
+    is_large: bool,
+    first: impl FnOnce() -> A,
+    second: impl FnOnce() -> B + Send,
+) -> (A, B) {
+    if !is_large {
+        return (first(), second());
+    }
+
+    let pending = Mutex::new(Some(second));
+    let result = Mutex::new(None);
+    let run_second = || {
+        let taken = lock(&pending).take();
+        if let Some(second) = taken {
+            let value = second();
+            *lock(&result) = Some(value);
+        }
+    };
+
+    let first = thread::scope(|scope| {
+        // If the thread cannot start, this one does its work.
+        let _ = thread::Builder::new().name("shard".to_owned()).spawn_scoped(scope, run_second);
+        let value = first();
+        run_second();
+        value
+    });
+    let second = lock(&result).take().expect("one of the threads has run it");
+    (first, second)
+}
+
 fn run_on_threads(threads: usize, work: &(dyn Fn() + Sync)) {
     thread::scope(|scope| {
         for _ in 1..threads {
@@ -41,4 +72,16 @@ fn run_on_threads(threads: usize, work: &(dyn Fn() + Sync)) {
         }
         work();
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_work_is_joined_from_two_threads() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        assert_eq!(join(true, || receiver.recv(), || sender.send(7)), (Ok(7), Ok(())));
+        assert_eq!(join(false, || 1, || thread::current().id()), (1, thread::current().id()));
+    }
 }

@@ -4,13 +4,13 @@ use super::file::{self, StateError, StateReader};
 use super::refs::{Shard, StateRefs};
 use crate::language::job::Checkpoint;
 use crate::language::value::Value;
-use crate::operators::state::{KeyedState, ShardContent, parallel, shard_hasher};
-use crate::operators::{Duplicates, GroupTable, SeenKey, StatefulOperators};
+use crate::operators::state::{KeyedState, ShardContent, find_shard, parallel, shard_hasher};
+use crate::operators::{Duplicates, GroupTable, SeenKey, StatefulOperators, StoredGroup};
 use crate::storage::register::Committed;
 use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_verified};
 
 /// Number of a file's groups that are divided among the shards and merged in one step.
-const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 16 };
+const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 15 };
 /// A larger group, such as one with a set of values, counts as several when work is divided among threads.
 const BYTES_PER_GROUP: usize = 64;
 
@@ -201,10 +201,10 @@ impl ShardedState {
 
     /// Merges a file into the shards. `covered` says which of the stored shards, whose number may differ, have it in
     /// their base already.
-    fn merge_file(
+    fn merge_file<'a>(
         &mut self,
-        reference: &FileRef,
-        content: &[u8],
+        reference: &'a FileRef,
+        content: &'a [u8],
         covered: &[bool],
         tracks_updates: bool,
     ) -> Result<(), StateError> {
@@ -218,21 +218,36 @@ impl ShardedState {
 
         let group_weight = (content.len() / reader.groups_left.max(1) / BYTES_PER_GROUP).max(1);
 
-        let mut parts = vec![Vec::new(); self.memory.shards().len()];
-        while reader.groups_left > 0 {
-            for part in &mut parts {
-                part.clear();
-            }
+        // A shard's share varies, and growing would copy its part.
+        let shards = self.memory.shards().len();
+        let capacity = reader.groups_left.min(MERGE_STEP_GROUPS) / shards * 9 / 8;
+        let new_parts = || Vec::from_iter((0..shards).map(|_| Vec::with_capacity(capacity)));
+
+        // Replaces the content of `parts` with a step of groups. Returns their number, and whether more follow.
+        let mut read_step = |parts: &mut [Vec<StoredGroup<'a>>]| {
+            parts.iter_mut().for_each(Vec::clear);
 
             let groups = reader.groups_left.min(MERGE_STEP_GROUPS);
             for _ in 0..groups {
                 let group = reader.read_group(&layout)?;
                 let hash = hash_key(group.key);
                 if is_needed(hash) && Some(group.start_ms) > cutoff_ms {
-                    parts[self.memory.shard_of(hash)].push(group);
+                    parts[find_shard(hash, parts.len())].push(group);
                 }
             }
-            self.memory.merge(&parts, groups * group_weight, tracks_updates)?;
+            Ok::<_, StateError>((groups, reader.groups_left > 0))
+        };
+
+        // Only one thread can read a file, so it reads the next step while the others merge this one.
+        let mut parts = new_parts();
+        let mut next_parts = new_parts();
+        let mut step = read_step(&mut parts)?;
+        while let (groups @ 1.., has_more) = step {
+            let merge = || self.memory.merge(&parts, groups * group_weight, tracks_updates);
+            let (merged, next_step) = parallel::join(has_more, merge, || read_step(&mut next_parts));
+            merged?;
+            step = next_step?;
+            std::mem::swap(&mut parts, &mut next_parts);
         }
 
         let restored = self.memory.restore_seen(reader.read_seen_keys()?, is_needed);
