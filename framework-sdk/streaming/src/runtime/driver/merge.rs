@@ -1,20 +1,21 @@
 //! Merges slot results into the keyed state, and stages the rows that are due. Only file I/O and exact arithmetic; the
 //! engine makes the decisions.
 
+mod parts;
+
+use std::thread;
+
+use self::parts::PartWriter;
 use super::error::EngineError;
 use crate::connectors::sink::files::FileSink;
-use crate::connectors::sink::{EncodedRows, SampledRow, rejection_reason};
+use crate::connectors::sink::{SampledRow, rejection_reason};
 use crate::language::job::{Job, SinkFormat};
 use crate::language::value::Value;
 use crate::operators::{Aggregator, BadGroup, GroupOutput};
 use crate::runtime::batch::{BadGroups, BatchOutcome, SlotFailure, SlotResult};
+use crate::storage::Disk;
 use crate::storage::register::OutputFile;
 use crate::storage::state::ShardedState;
-use crate::storage::{Disk, FileFault};
-
-/// A part is at least this fraction of the parts before it, so that their number grows only logarithmically and the
-/// register can list them all.
-const PART_GROWTH_DIVISOR: usize = 8;
 
 /// The parameters of one batch's merge.
 pub(crate) struct Merger {
@@ -47,7 +48,9 @@ impl Merger {
         let watermark_ms = operators.watermark_after(self.steady_time_ms, self.watermark_ms);
         let Emitted { files: closed_output, sample: closed_sample, windows_closed, bad_groups } =
             match &operators.aggregator {
-                Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
+                Some(aggregator) => thread::scope(|scope| {
+                    self.emit(aggregator, shards, watermark_ms, PartWriter::new(self, scope))
+                })?,
                 None => {
                     shards.expire(watermark_ms);
                     Emitted::default()
@@ -73,19 +76,13 @@ impl Merger {
         aggregator: &Aggregator,
         shards: &mut ShardedState,
         watermark_ms: Option<i64>,
+        parts: PartWriter<'_, '_>,
     ) -> Result<Emitted, EngineError> {
         for table in shards.tables() {
             let checked = aggregator.check_arrays(table, self.job.max_array_bytes);
             checked.map_err(|error| SlotFailure::fatal(error.to_string()))?;
         }
 
-        let parts = PartWriter {
-            merger: self,
-            rows: EncodedRows::default(),
-            staged_bytes: 0,
-            files: Vec::new(),
-            sample: Vec::new(),
-        };
         let computes_values = self.job.aggregate.as_ref().is_some_and(|all| all.computes_output());
         let checks_values =
             computes_values && matches!(self.job.sink.format, SinkFormat::Copy | SinkFormat::Lines);
@@ -107,10 +104,10 @@ impl Merger {
         };
         selector.finish()?;
 
-        let StagedOutput { mut parts, bad_groups, .. } = output;
-        parts.stage()?;
+        let StagedOutput { parts, bad_groups, .. } = output;
+        let (files, sample) = parts.finish()?;
         let bad_groups = bad_groups.publish(&self.job, self.batch, self.generation, self.disk)?;
-        Ok(Emitted { files: parts.files, sample: parts.sample, windows_closed, bad_groups })
+        Ok(Emitted { files, sample, windows_closed, bad_groups })
     }
 }
 
@@ -124,14 +121,14 @@ struct Emitted {
 }
 
 /// Takes the output rows of an aggregation, and the groups that have none.
-struct StagedOutput<'a> {
-    parts: PartWriter<'a>,
+struct StagedOutput<'scope, 'env> {
+    parts: PartWriter<'scope, 'env>,
     bad_groups: BadGroups,
     /// Whether a row can have a value that the sink cannot write. The slots check only the input of the aggregation.
     checks_values: bool,
 }
 
-impl GroupOutput for StagedOutput<'_> {
+impl GroupOutput for StagedOutput<'_, '_> {
     type Error = EngineError;
 
     fn write(&mut self, row: &[Value]) -> Result<(), EngineError> {
@@ -146,38 +143,6 @@ impl GroupOutput for StagedOutput<'_> {
 
     fn reject(&mut self, group: BadGroup) -> Result<(), EngineError> {
         Ok(self.bad_groups.add(&self.parts.merger.job, group)?)
-    }
-}
-
-/// Stages rows as consecutive files, since one batch may close the entire state. The cuts depend only on the rows.
-struct PartWriter<'a> {
-    merger: &'a Merger,
-    rows: EncodedRows,
-    /// Before compression.
-    staged_bytes: usize,
-    files: Vec<OutputFile>,
-    sample: Vec<SampledRow>,
-}
-
-impl PartWriter<'_> {
-    fn push(&mut self, row: &[Value]) -> Result<(), FileFault> {
-        self.merger.sink.encode(row, &mut self.rows);
-        let bytes = self.rows.bytes();
-        if bytes >= self.merger.disk.min_part_bytes.max(self.staged_bytes / PART_GROWTH_DIVISOR) {
-            self.staged_bytes += bytes;
-            self.stage()?;
-        }
-        Ok(())
-    }
-
-    fn stage(&mut self) -> Result<(), FileFault> {
-        let Merger { sink, batch, generation, .. } = self.merger;
-        let part = self.files.len() as u32;
-        self.files.extend(sink.stage_encoded(*batch, *generation, part, &self.rows)?);
-        self.sample.append(&mut self.rows.sample.rows);
-        self.rows.text = std::mem::take(&mut self.rows).text;
-        self.rows.text.clear();
-        Ok(())
     }
 }
 
