@@ -57,6 +57,10 @@ impl Merger {
                 }
             };
 
+        if self.job.source.finite {
+            shards.defer_compaction();
+        }
+
         // The state is saved last, so that new bases omit the windows that have just closed.
         let state = shards.save(self.disk, self.batch, self.generation)?;
         Ok(BatchOutcome {

@@ -18,6 +18,8 @@ const CONCATENATION_DIVISOR: u64 = 16;
 const OBSOLETE_FACTOR: u64 = 4;
 /// Lower bound on the total delta size that triggers compaction.
 const COMPACT_ABOVE_BYTES: u64 = 256 << 10;
+/// Size of the deltas up to which compaction can be deferred. A new driver has to merge them all.
+const MAX_DEFERRED_BYTES: u64 = 256 << 20;
 
 /// The files that, merged, give the keyed state. Groups whose window has ended at the watermark are no longer part of
 /// it.
@@ -96,6 +98,13 @@ impl StateRefs {
         let min_lag = self.shards.iter().map(lag).min().unwrap_or_default();
         let due = (0..).zip(behind).filter(|(rank, (_, shard))| *rank < min_lag || lag(shard) >= count);
         due.map(|(_, (index, _))| index).collect()
+    }
+
+    /// Returns whether a finite job may leave its due bases for later. They cost about as much as the
+    /// deltas that they replace, and are useless once the input ends.
+    pub(super) fn can_defer_compaction(&self) -> bool {
+        (self.deltas.len() as u64) < MAX_DELTAS
+            && (SMALL_STATE_BYTES..MAX_DEFERRED_BYTES).contains(&sum_bytes(&self.deltas))
     }
 
     /// Returns whether a large state has shrunk so far that all bases are due. The limits of [`Self::due_shards`]
@@ -236,6 +245,16 @@ mod tests {
                 let rewrites = count_rewrites(shards, is_append_only, batches);
                 assert!(rewrites < 5, "{rewrites} times with {shards} shards and {} batches", batches.len());
             }
+        }
+    }
+
+    #[test]
+    fn compaction_is_deferred_only_for_large_deltas_within_their_limits() {
+        for (deltas, bytes, expected) in
+            [(3, 1 << 20, false), (63, 1 << 20, true), (64, 1 << 20, false), (2, 128 << 20, false)]
+        {
+            let refs = StateRefs { shards: vec![Shard::default()], deltas: vec![file(bytes); deltas] };
+            assert_eq!(refs.can_defer_compaction(), expected, "{deltas} of {bytes} bytes");
         }
     }
 

@@ -22,6 +22,7 @@ pub(crate) struct ShardedState {
     refs: StateRefs,
     /// The deltas so far were merged under another session gap than a successor would use.
     needs_new_bases: bool,
+    defers_compaction: bool,
 }
 
 impl ShardedState {
@@ -33,8 +34,13 @@ impl ShardedState {
     ) -> Result<Self, StateError> {
         let refs = &committed.state;
         let memory = KeyedState::new(operators, checkpoint.shards, committed.watermark_ms)?;
-        let mut state =
-            Self { memory, dir: checkpoint.state_dir(), refs: refs.clone(), needs_new_bases: false };
+        let mut state = Self {
+            memory,
+            dir: checkpoint.state_dir(),
+            refs: refs.clone(),
+            needs_new_bases: false,
+            defers_compaction: false,
+        };
 
         let files: Vec<_> = refs.files().collect();
         let bases = files.len() - refs.deltas.len();
@@ -125,6 +131,14 @@ impl ShardedState {
         self.memory.confirmed_ms = confirmed_ms;
     }
 
+    /// Lets [`Self::save`] keep more deltas, for a job whose input ends. It has no effect on the masters, which have
+    /// little room, nor with sessions or seen keys, which a new driver would load even if they have expired.
+    pub(crate) fn defer_compaction(&mut self) {
+        self.defers_compaction = self.dir.cluster().is_none()
+            && !self.memory.layout().has_sessions
+            && self.operators().deduplicator.is_none();
+    }
+
     /// Like [`Self::save`], but leaves no file with state that has ended, which an earlier watermark would revive.
     pub(crate) fn rewrite(
         &mut self,
@@ -168,6 +182,8 @@ impl ShardedState {
         let mut live_bytes = 0;
         if rewrites_all {
             due = (0..shards.len()).collect();
+        } else if self.defers_compaction && refs.can_defer_compaction() {
+            due.clear();
         } else if !due.is_empty() {
             live_bytes = shards.iter().map(|shard| shard.groups.measure_distinct_values()).sum();
             due = refs.due_shards(batch, is_append_only, live_bytes as u64);

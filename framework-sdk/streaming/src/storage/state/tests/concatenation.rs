@@ -111,3 +111,38 @@ fn a_large_state_that_has_shrunk_gives_up_its_files() {
     let open = [Value::Time(100), Value::Time(110), Value::Text("k".into()), Value::Null, Value::Int(1)];
     assert_eq!(advance(&mut load(&job, &committed), i64::MAX), [open]);
 }
+
+#[test]
+fn deferred_bases_are_written_at_the_limit_of_deltas_and_the_state_reloads() {
+    let rng = &mut SmallRng::seed_from_u64(0);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(TUMBLING, &FUNCTIONS[..2]).with_base(dir.path()).unwrap();
+    let files = job.checkpoint.state_dir();
+    DISK.prepare(&files).unwrap();
+
+    let aggregator = Aggregator::new(&job).unwrap();
+    let mut table = aggregator.new_table();
+    let row = [Value::Text("k".repeat(4 << 20)), Value::Null, Value::Int(1), Value::Null];
+    aggregator.observe(&mut table, &row, 0, None).unwrap();
+
+    let mut committed = Committed::default();
+    let mut state = load(&job, &committed);
+    state.defer_compaction();
+    state.add(&write(DISK, &files, "large", &table).unwrap()).unwrap();
+    for batch in 2..64_u64 {
+        state.add(&write_delta(&job, rng, &batch.to_string())).unwrap();
+        committed.state = state.save(DISK, batch, 1).unwrap();
+    }
+    assert_eq!((committed.state.deltas.len(), committed.state.files().count()), (63, 63));
+
+    let mut from_deltas = load(&job, &committed);
+    let last = write_delta(&job, rng, "last");
+    from_deltas.add(&last).unwrap();
+    state.add(&last).unwrap();
+    committed.state = state.save(DISK, 64, 1).unwrap();
+    assert!(committed.state.deltas.is_empty());
+
+    let expected = advance(&mut state, i64::MAX);
+    assert!(advance(&mut from_deltas, i64::MAX) == expected);
+    assert!(advance(&mut load(&job, &committed), i64::MAX) == expected);
+}
