@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::future::{BoxFuture, select_ok};
+use futures::future::{BoxFuture, FutureExt, select_ok, try_join};
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost, waits};
 use tepui_sdk::operator::Client;
@@ -139,6 +139,12 @@ async fn save_tail(tail: &TailBuffer, environment: &DriverEnvironment) -> anyhow
     Ok(tokio::time::timeout(SAVE_TAIL_TIMEOUT, Box::pin(tail.save(&store))).await??)
 }
 
+/// Saves the sample of a finished job while its executors exit. Unless that succeeds, [`save_tail`] repeats it.
+async fn save_tail_early(tail: &TailBuffer, store: &MastersRegister, finished: &CancellationToken) {
+    finished.cancelled().await;
+    let _ = tokio::time::timeout(SAVE_TAIL_TIMEOUT, tail.save(store)).await;
+}
+
 /// Spares each client of this driver and its executors the wait for a first master that has lost power.
 async fn put_leader_first(masters: &mut [String]) -> anyhow::Result<()> {
     let transport = Transport::new()?;
@@ -265,7 +271,8 @@ pub(super) async fn run(
     let has_links = !own_ip.is_loopback();
     let framework = if has_links { framework.with_remote_agents() } else { framework };
     let finished = CancellationToken::new();
-    let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
+    let saving = Box::pin(save_tail_early(&tail, &register, &finished));
+    let scheduling = pin!(schedule(framework, subscription, events, finished.clone(), saving));
 
     let roster_store = store()?;
     let registrar = Box::pin(run_registrar(job, &roster_store, own_ip, stalls.problems().clone()));
@@ -302,15 +309,16 @@ async fn listen() -> anyhow::Result<(TcpListener, String)> {
     Ok((listener, address))
 }
 
-/// Runs the framework scheduler and its subscription until one of them ends.
+/// Runs the framework scheduler and its subscription until one of them ends. A finished job also waits for `saving`.
 async fn schedule(
     framework: FrameworkScheduler,
     subscription: scheduler::Driver,
     events: scheduler::Events,
     finished: CancellationToken,
+    saving: impl Future<Output = ()>,
 ) -> Result<(), FrameworkError> {
     tokio::select! {
-        ended = framework.run(events, finished) => ended,
+        ended = try_join(framework.run(events, finished), saving.map(Ok)) => ended.map(drop),
         ended = subscription.run() => Ok(ended?),
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct TailBuffer(Arc<Mutex<GenerationTail>>);
 struct GenerationTail {
     /// The last batch of earlier generations.
     resumed_after: u64,
+    /// The last batch when this generation saved its rows.
+    saved_batch: u64,
     tail: OutputTail,
 }
 
@@ -56,7 +58,7 @@ impl TailBuffer {
 
     /// Returns the rows of earlier generations, followed by those of this one.
     pub(crate) fn append_to(&self, mut saved: OutputTail) -> OutputTail {
-        let GenerationTail { resumed_after, tail: own } = lock(&self.0).clone();
+        let GenerationTail { resumed_after, tail: own, .. } = lock(&self.0).clone();
         if let Some(first) = own.rows.front() {
             // This driver may have just saved its rows.
             saved.rows.retain(|row| row.batch < first.batch);
@@ -70,19 +72,23 @@ impl TailBuffer {
         saved
     }
 
-    fn has_batches(&self) -> bool {
+    fn has_unsaved_batches(&self) -> bool {
         let own = lock(&self.0);
-        own.tail.last_batch > own.resumed_after
+        own.tail.last_batch > own.resumed_after.max(own.saved_batch)
     }
 
     /// Stores the rows for the time without a driver, and for the next one.
     pub(crate) async fn save(&self, store: &impl RegisterStore) -> Result<(), StoreError> {
-        if !self.has_batches() {
+        if !self.has_unsaved_batches() {
             return Ok(());
         }
 
         let tail = self.append_to(decode_saved(&store.read_note(TAIL_KEY).await?));
-        store.note(TAIL_KEY, serde_json::to_vec(&tail).expect("plain data always serializes to JSON")).await
+        store
+            .note(TAIL_KEY, serde_json::to_vec(&tail).expect("plain data always serializes to JSON"))
+            .await?;
+        lock(&self.0).saved_batch = tail.last_batch;
+        Ok(())
     }
 }
 
