@@ -117,24 +117,24 @@ impl<'a> Reader<'a> {
         self.0.split_off_first().copied()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_unsigned(&mut self) -> Option<u64> {
         self.read_varint()?.try_into().ok()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_signed(&mut self) -> Option<i128> {
         let zigzag = self.read_varint()?;
         Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_i64(&mut self) -> Option<i64> {
         self.read_signed()?.try_into().ok()
     }
 
     /// Reads a length or a tag that must be `expected`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn require(&mut self, expected: usize) -> Option<()> {
         (self.read_unsigned()? == expected as u64).then_some(())
     }

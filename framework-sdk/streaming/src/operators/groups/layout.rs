@@ -197,7 +197,7 @@ impl GroupLayout {
 
     /// Merges encoded accumulators of this layout, whose records come later in the input. Returns `false` if the group
     /// keeps its top records, and these have not changed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn merge(
         &self,
         Cells { inline, external }: Cells<'_>,
@@ -305,7 +305,7 @@ impl GroupLayout {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn write_accumulators(&self, group: &Group<'_>, out: &mut Vec<u8>) {
         for (tag, cell) in &self.cells {
             if !matches!(cell, Cell::External(_)) {
