@@ -95,7 +95,7 @@ impl Job {
         let size = format!("at most {records}, in {}", format_count(self.slots, "slot"));
         if self.starts_on_arrival() {
             add("batches", format!("when input arrives, {size}"));
-        } else if self.saves_requests() {
+        } else if self.find_longest_gap() > self.batch.interval {
             let longest = DurationStyle::Exact.format(self.find_longest_gap());
             add(
                 "batches",

@@ -45,6 +45,7 @@ pub(crate) enum Correction {
     ParquetMapValues,
     UnionTypes,
     VanishedMembers,
+    SpacedBatches,
 }
 
 struct CorrectionRow {
@@ -171,6 +172,12 @@ const CORRECTIONS: &[CorrectionRow] = &[
                 && properties.is_external
                 && job.source.members.missing == MissingMembers::Detect
         },
+    },
+    CorrectionRow {
+        correction: Correction::SpacedBatches,
+        since: Rules::V4,
+        summary: "small batches for rolled files in S3 are up to 10 s apart, which saves requests",
+        affects: |job| job.find_spaced_gap().is_some(),
     },
 ];
 

@@ -69,7 +69,7 @@ impl WatermarkPolicy {
             is_finite: job.source.finite,
             allows_future: time.allow_future,
             delay_ms: to_millis(time.watermark_delay),
-            interval_ms: to_millis(job.find_longest_gap()),
+            interval_ms: to_millis(job.batch.interval),
             idle_ms: find_wait(DEFAULT_MAX_IDLE),
             grace_ms: find_wait(DEFAULT_GRACE),
             max_lag_ms: to_millis(time.max_lag),

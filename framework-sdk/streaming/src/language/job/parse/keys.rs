@@ -91,7 +91,7 @@ const BATCH_KEYS: KeyGroup = KeyGroup {
             "Minimum time between batch starts, {min} to {max}. If unset, batches for Kafka, PostgreSQL and \
              webhooks start [on arrival](../streaming/operations.md#latency), and there is no pause while \
              [catching up](../streaming/operations.md#catching-up). Small batches for \
-             [rolled files in S3](../streaming/s3.md#sink) are then up to 10 s apart",
+             [rolled files in S3](../streaming/s3.md#sink) may then be 10 s apart",
         ),
         Key::integer("max_records", 1, MAX_BATCH_RECORDS)
             .default("100000")

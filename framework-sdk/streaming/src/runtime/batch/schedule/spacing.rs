@@ -49,9 +49,11 @@ impl BatchSpacing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::language::job::Rules;
 
     const JOB: &str = "name = 'a'\nsink = { kind = 'files', path = 's3://bucket/out', roll_age = '10m' }\n\
-                       [source]\nkind = 'files'\npath = '/in'\ncolumns = [{ name = 't', type = 'time' }]\n";
+                       [source]\nkind = 'files'\npath = 's3://input/in'\ncolumns = [{ name = 't', type = 'time' }]\n";
+    const SOURCE: &str = "kind = 'files'\npath = 's3://input/in'";
 
     fn list_gaps(text: &str, turns: &[(u64, u64)]) -> Vec<u64> {
         let mut spacing = BatchSpacing::new(&Job::from_toml_str(text).unwrap());
@@ -69,8 +71,16 @@ mod tests {
     #[test]
     fn empty_scans_are_spaced_only_if_they_cost_requests() {
         let turns = [(1, 1), (0, 0), (1, 1)];
-        assert_eq!(list_gaps(JOB, &turns), [2, 1, 4]);
-        assert_eq!(list_gaps(&JOB.replace("'/in'", "'s3://bucket/in'"), &turns), [2, 4, 8]);
+        let topic = JOB.replace(SOURCE, "kind = 'kafka'\nbrokers = '127.0.0.1:9092'\ntopic = 'in'");
+        assert_eq!(list_gaps(&topic, &turns), [2, 1, 4]);
+        assert_eq!(list_gaps(JOB, &turns), [2, 4, 8]);
+    }
+
+    #[test]
+    fn a_job_of_a_release_keeps_its_pace() {
+        let job = Job::from_toml_str(JOB).unwrap().with_rules(Rules::V3);
+        assert_eq!(BatchSpacing::new(&job).record_turn(1, 1), None);
+        assert!(job.list_missing_corrections().iter().any(|summary| summary.contains("10 s apart")));
     }
 
     #[test]
@@ -86,7 +96,9 @@ mod tests {
             ("s3://bucket", "", "", 1),
             ("", "", "finite = true", 1),
             ("", "", "[batch]\ninterval_ms = 1000", 1),
-            ("", "", &windows, 10),
+            ("s3://input", "", "", 1),
+            ("", "", count, 10),
+            ("", "", &windows, 1),
             ("", "", &expiring, 1),
         ] {
             let text = JOB.replacen(old, new, 1) + rest;

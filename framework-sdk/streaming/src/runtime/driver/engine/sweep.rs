@@ -59,11 +59,7 @@ impl<S, X, P> Engine<S, X, P> {
             None
         };
 
-        let is_small = self.register.plan.is_none() && self.register.committed.outputs.len() <= 1;
-        let is_recent = self.swept_at.is_some_and(|at| at.elapsed() < SPARSE_SWEEP_INTERVAL);
-        // After a file is closed, there are spools to remove, and no further batch may come.
-        let has_waiting_rows = self.extension.waiting_files().next().is_some();
-        if self.setup.job.saves_requests() && is_small && is_recent && has_waiting_rows {
+        if self.can_defer_sweep() {
             return;
         }
         self.swept_at = Some(Instant::now());
@@ -102,6 +98,19 @@ impl<S, X, P> Engine<S, X, P> {
             Ok(Ok(count)) => debug!(count, "removed orphaned files"),
             Ok(Err(error)) | Err(error) => warn!(%error, "failed to remove orphaned files"),
         }
+    }
+
+    /// Returns whether a listing would cost a request, and find little to remove.
+    fn can_defer_sweep(&self) -> bool {
+        let job = &self.setup.job;
+        let is_small = self.register.plan.is_none() && self.register.committed.outputs.len() <= 1;
+        let is_recent = self.swept_at.is_some_and(|at| at.elapsed() < SPARSE_SWEEP_INTERVAL);
+        // After a file is closed, there are spools to remove, and no further batch may come.
+        let has_waiting_rows = self.extension.waiting_files().next().is_some();
+        // Even a small batch rewrites a part of the state.
+        let leaves_state = job.has_keyed_state() && job.checkpoint.cluster().is_none();
+
+        job.saves_requests() && is_small && is_recent && has_waiting_rows && !leaves_state
     }
 
     /// Lets the masters delete what the register does not need, whether or not its output is published.

@@ -67,7 +67,7 @@ impl JobTime {
         let elapsed = self.scanned_at.elapsed();
         self.scanned_at += elapsed;
         if scan.stall_reason.is_none() {
-            self.running += elapsed.min(job.find_longest_gap() + MAX_SCAN_DELAY);
+            self.running += elapsed.min(job.batch.interval + MAX_SCAN_DELAY);
         }
 
         PlanStamp {

@@ -6,7 +6,7 @@ use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_std_ext::duration::DurationStyle;
 
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Job, expr};
+use crate::language::job::{Correction, Job, expr};
 use crate::language::value::Column;
 
 /// Leaves most of a directory's name to the value.
@@ -82,25 +82,36 @@ impl Rolling {
 }
 
 impl Job {
+    /// Returns whether the job's batches cost requests to S3 without showing a row, at a pace that nobody has chosen.
+    pub(crate) fn saves_requests(&self) -> bool {
+        self.sink.rolling.is_some()
+            && self.sink.bucket.is_some()
+            && !self.source.finite
+            && !self.has_batch_interval()
+    }
+
     /// Returns the longest time between two scans of the source. It exceeds the batch interval if fewer batches save
     /// requests to S3, and hardly delay a file.
     pub(crate) fn find_longest_gap(&self) -> Duration {
-        let interval = self.batch.interval;
-        let Some(rolling) = &self.sink.rolling else { return interval };
-
-        let source = &self.source;
-        let awaits_input = !source.finite && (source.properties().is_live || source.directory().is_some());
-        // Without event time, state expires by the times of the batches.
-        let needs_batch_times = self.has_timed_state() && !self.uses_watermark();
-        if self.sink.bucket.is_none() || self.has_batch_interval() || !awaits_input || needs_batch_times {
-            return interval;
+        if !self.rules.applies(Correction::SpacedBatches) {
+            return self.batch.interval;
         }
-        interval.max((rolling.age / MIN_BATCHES_PER_AGE).min(MAX_BATCH_GAP))
+
+        self.find_spaced_gap().unwrap_or(self.batch.interval)
     }
 
-    /// Returns whether [`Self::find_longest_gap`] exceeds the batch interval.
-    pub(crate) fn saves_requests(&self) -> bool {
-        self.find_longest_gap() > self.batch.interval
+    /// Returns [`Self::find_longest_gap`] under the current rules, if it exceeds the batch interval.
+    pub(crate) fn find_spaced_gap(&self) -> Option<Duration> {
+        // A local file may be rotated away during a gap, and received records would wait on the agents' disks.
+        let can_input_wait =
+            self.source.kafka().is_some() || self.source.directory().is_some_and(|dir| dir.bucket.is_some());
+        // The times of the batches decide which records are late, and when state expires.
+        if !self.saves_requests() || !can_input_wait || self.has_timed_state() {
+            return None;
+        }
+
+        let gap = (self.sink.rolling.as_ref()?.age / MIN_BATCHES_PER_AGE).min(MAX_BATCH_GAP);
+        (gap > self.batch.interval).then_some(gap)
     }
 }
 
