@@ -18,6 +18,9 @@ const SETTINGS: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL client_min_mes
 /// Makes the server end the transaction of a silent driver, which would hold back vacuum and occupy a connection.
 const SILENT_DRIVER_TIMEOUTS: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'; \
      SET LOCAL tcp_keepalives_idle = 5; SET LOCAL tcp_keepalives_interval = 1";
+/// Makes a script release its locks before the server sends an error. That quotes the failed statement, whose inline
+/// rows could fill the socket of a paused driver.
+const UNLOCK_ON_ERROR: &str = "EXCEPTION WHEN OTHERS OR query_canceled THEN RAISE;";
 /// Creates the marker table.
 pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
@@ -157,9 +160,10 @@ impl Statements {
             self.apply_rows(vec![marker], &format!("{source}{condition}"), unchanged)
         } else {
             let apply = self.apply_rows(Vec::new(), source, unchanged);
+            let handler = if inline.is_some() { UNLOCK_ON_ERROR } else { "" };
             let script = format!(
                 "#variable_conflict use_column
-                BEGIN {advance}; IF NOT FOUND THEN RETURN; END IF; {before} {apply}; {after} END"
+                BEGIN {advance}; IF NOT FOUND THEN RETURN; END IF; {before} {apply}; {after} {handler} END"
             );
             format!("DO {}", literal(&script))
         };
