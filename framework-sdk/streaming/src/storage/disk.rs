@@ -28,6 +28,8 @@ pub struct Disk {
     rename_noreplace: bool,
     /// The size at which a driver starts another output file. Tests lower it.
     pub(crate) min_part_bytes: usize,
+    /// Small batches for PostgreSQL are sent inline. Tests disable this to treat them like large ones.
+    pub(crate) inlines_rows: bool,
     /// The name of a directory whose fsync fails.
     #[cfg(test)]
     failing_dir: Option<&'static str>,
@@ -41,6 +43,7 @@ impl Disk {
         hard_links: true,
         rename_noreplace: true,
         min_part_bytes: 8 << 20,
+        inlines_rows: true,
         #[cfg(test)]
         failing_dir: None,
     };

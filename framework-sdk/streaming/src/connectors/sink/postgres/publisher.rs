@@ -39,6 +39,7 @@ pub(crate) struct PostgresPublisher {
     dates: DateCheck,
     /// `None` unless the job upserts change events.
     mirror: Option<MirrorLoader>,
+    first_method: Method,
     /// What the last transaction has loaded.
     loaded: LoadedRows,
     /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
@@ -87,7 +88,12 @@ pub(crate) struct LoadedBatch<'a> {
 
 impl SinkConnector for PostgresTable {
     fn open(&self, job: &Job, files: &FileSink, disk: Disk) -> Box<dyn Publisher> {
-        Box::new(PostgresPublisher::new(job, self, files.staging().clone(), disk.publishes_idempotently()))
+        let mut publisher =
+            PostgresPublisher::new(job, self, files.staging().clone(), disk.publishes_idempotently());
+        if !disk.inlines_rows {
+            publisher.first_method = Method::Whole;
+        }
+        Box::new(publisher)
     }
 
     fn probe(&self, _: &Job) -> Option<ServiceProbe> {
@@ -211,6 +217,7 @@ impl PostgresPublisher {
             statements,
             dates: DateCheck::new(job),
             mirror: MirrorLoader::new(job, target),
+            first_method: Method::PreferInline,
             loaded: LoadedRows::default(),
             session: None,
             marked_batch: 0,
@@ -233,7 +240,7 @@ impl PostgresPublisher {
             return Ok(None);
         }
 
-        let mut method = Method::PreferInline;
+        let mut method = self.first_method;
         let mut loaded = self.load_rows(register, method).await;
         if loaded.as_ref().is_err_and(|error| self.retries_in_ranges(error)) {
             method = Method::InRanges;

@@ -359,7 +359,9 @@ async fn run_observed_with_faults(
             ChaosProbe { fault, remaining: Arc::new(AtomicU32::new(count)), paused, resume: resume.clone() };
         let (job, writer) = (build_job(rng, &register), register.clone());
         let job = if scenario.is_in_cluster { cluster.keep(&job) } else { job };
-        let (all_outcomes, disk) = (outcomes.clone(), scenario.disk);
+        let all_outcomes = outcomes.clone();
+        let mut disk = scenario.disk;
+        disk.inlines_rows = generation % 2 == 1;
         tasks.spawn(async move {
             let result = run_generation(&job, &writer, generation, probe, disk).await.map(drop);
             all_outcomes.lock().unwrap().push((generation, result));

@@ -22,13 +22,18 @@ impl Probe for StopAtCommit {
 struct TableJob {
     fixture: Fixture,
     text: String,
+    disk: Disk,
 }
 
 impl TableJob {
     fn new(url: &str, table: &str, lines: &str) -> Self {
         let fixture = Fixture::new(0);
         std::fs::write(fixture.dir.path().join("in/a.csv"), format!("id,v\n{lines}\n")).unwrap();
-        Self { fixture, text: CHANGES_JOB.replace("{url}", url).replace("{table}", table) }
+        Self {
+            fixture,
+            text: CHANGES_JOB.replace("{url}", url).replace("{table}", table),
+            disk: Disk::VOLATILE,
+        }
     }
 
     /// Adds a column `gone`, which deletes a row whose `v` is `x`.
@@ -51,7 +56,7 @@ impl TableJob {
         let job = Job::from_toml_str(&edit(&self.text, changes).unwrap()).unwrap();
         let job = job.with_base(self.fixture.dir.path()).unwrap();
         let register = &self.fixture.register;
-        Box::pin(run_generation(&job, register, register.next_generation(), probe, Disk::VOLATILE)).await
+        Box::pin(run_generation(&job, register, register.next_generation(), probe, self.disk)).await
     }
 
     /// Returns the record and the reason of each dead letter.
@@ -79,8 +84,9 @@ async fn the_last_change_of_a_key_wins_in_any_batch_size() {
     let Some(server) = Server::start().await else { return };
     let url = server.url();
     let lines = "1,a\n2,b\n3,c\n1,x\n2,x\n2,d\n9,x\n3,x\n4,c\n5,";
-    for (table, batch) in [("whole", 100), ("three", 3), ("one", 1)] {
-        let job = TableJob::new(&url, table, lines).with_deletions();
+    for (table, batch) in [("whole", 100), ("three", 3), ("one", 1), ("copied", 100)] {
+        let mut job = TableJob::new(&url, table, lines).with_deletions();
+        job.disk.inlines_rows = table != "copied";
         Server::query(&url, &format!("CREATE TABLE {table} (id int PRIMARY KEY, v text UNIQUE)")).await;
         job.run(&[("batch.max_records", batch.into()), ("source.on_bad_record", text("fail"))])
             .await
@@ -135,7 +141,7 @@ async fn each_kind_of_rejected_row_becomes_a_dead_letter_with_its_reason() {
     let trigger =
         "(id int, v text); CREATE TRIGGER t BEFORE INSERT ON {t} FOR EACH ROW EXECUTE FUNCTION refuse()";
     let partitioned =
-        "(id int, v text) PARTITION BY LIST (v); CREATE TABLE part PARTITION OF {t} FOR VALUES IN ('1')";
+        "(id int, v text) PARTITION BY LIST (v); CREATE TABLE {t}_1 PARTITION OF {t} FOR VALUES IN ('1')";
     let cases = [
         ("(id int, v int)", "no", "22P02"),
         ("(id int, v smallint)", "99999", "22003"),
@@ -148,10 +154,11 @@ async fn each_kind_of_rejected_row_becomes_a_dead_letter_with_its_reason() {
         (trigger, "no", "U0001"),
         (partitioned, "no", "23514"),
     ];
-    for (index, (definition, value, code)) in cases.into_iter().enumerate() {
+    for (index, (definition, value, code)) in cases.repeat(2).into_iter().enumerate() {
         let table = format!("t{index}");
         Server::query(&url, &format!("CREATE TABLE {table} {}", definition.replace("{t}", &table))).await;
-        let job = TableJob::new(&url, &table, &format!("1,1\n2,1\n3,{value}\n4,1"));
+        let mut job = TableJob::new(&url, &table, &format!("1,1\n2,1\n3,{value}\n4,1"));
+        job.disk.inlines_rows = index < cases.len();
         let totals = job.run(&[]).await.unwrap().totals;
         assert_eq!((totals.bad_records, totals.output_rows), (1, 3), "{definition}");
         assert_eq!(read_table(&url, &table).await, "1,1 2,1 4,1");

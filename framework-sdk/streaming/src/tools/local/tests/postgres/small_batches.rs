@@ -96,3 +96,22 @@ async fn small_batches_need_no_privilege_for_temporary_tables() {
     Fixture::new(25).run(&url, &keyed).await.unwrap();
     assert_eq!(Server::query(&url, "SELECT k, n FROM latest").await, [["k2", "23"]]);
 }
+
+#[tokio::test]
+async fn inline_text_does_not_depend_on_settings_or_encodings() {
+    let Some(server) = Server::start().await else { return };
+    for setting in ["standard_conforming_strings = off", "backslash_quote = off", "client_encoding = SJIS"] {
+        Server::query(&server.url(), &format!("ALTER ROLE tepui SET {setting}")).await;
+    }
+
+    for encoding in ["latin1", "sql_ascii", "euc_jp"] {
+        let create = format!("CREATE DATABASE {encoding} ENCODING '{encoding}' TEMPLATE template0");
+        Server::query(&server.url(), &create).await;
+        let url = format!("{} dbname={encoding}", server.url());
+        Server::query(&url, "CREATE TABLE t (v text, padding text)").await;
+
+        let field = "§\\'); -- \\u0000 \u{1}§'\\";
+        assert!(!RowWriter::new(&url, "t").write(field, "").await.unwrap(), "{encoding}");
+        assert_eq!(Server::query(&url, "SELECT v FROM t").await, [[field]], "{encoding}");
+    }
+}
