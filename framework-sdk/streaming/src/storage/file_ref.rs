@@ -1,4 +1,5 @@
-//! File references: a file's name, length and SHA-256, which are verified on every read.
+//! File references: a file's name, length and SHA-256, which are verified on every read. Only the first read of a
+//! delta checks a CRC of its content and SHA-256 instead.
 
 use std::io::Read;
 
@@ -17,9 +18,28 @@ pub struct FileRef {
     pub sha256: String,
 }
 
+impl FileRef {
+    /// Returns the CRC-32 of `content` and the stated SHA-256. It shows damage to either, at a fraction of the cost.
+    pub(crate) fn compute_crc(&self, content: &[u8]) -> u32 {
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(content);
+        crc.update(self.sha256.as_bytes());
+        crc.finalize()
+    }
+}
+
 /// Reads a referenced file and verifies length and hash.
 pub(crate) fn read_verified(dir: &StorageLocation, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
     read_and_verify(dir.open(&reference.name)?, dir, reference)
+}
+
+/// Like [`read_verified`], but computes no SHA-256 if the file matches its writer's [`FileRef::compute_crc`].
+pub(crate) fn read_with_crc(
+    dir: &StorageLocation,
+    reference: &FileRef,
+    crc: Option<u32>,
+) -> Result<Vec<u8>, FileFault> {
+    read_checked(dir.open(&reference.name)?, dir, reference, crc)
 }
 
 /// Reads and verifies a referenced file without blocking.
@@ -33,6 +53,15 @@ pub(crate) fn read_and_verify(
     file: StoredFile,
     dir: &StorageLocation,
     reference: &FileRef,
+) -> Result<Vec<u8>, FileFault> {
+    read_checked(file, dir, reference, None)
+}
+
+fn read_checked(
+    file: StoredFile,
+    dir: &StorageLocation,
+    reference: &FileRef,
+    crc: Option<u32>,
 ) -> Result<Vec<u8>, FileFault> {
     let path = dir.path.join(&reference.name);
     let mut content = Vec::new();
@@ -49,7 +78,9 @@ pub(crate) fn read_and_verify(
             format!("length mismatch, expected {} bytes", reference.bytes),
         ));
     }
-    if hex_sha256(&content) != reference.sha256 {
+
+    let matches_crc = crc.is_some_and(|crc| crc == reference.compute_crc(&content));
+    if !matches_crc && hex_sha256(&content) != reference.sha256 {
         return Err(FileFault::corrupt(&path, "SHA-256 mismatch"));
     }
     Ok(content)

@@ -51,7 +51,7 @@ pub use disk::Disk;
 pub(crate) use disk::{is_plain_name, remove_if_present};
 pub use error::FileFault;
 pub use file_ref::FileRef;
-pub(crate) use file_ref::{fetch_verified, read_and_verify, read_verified};
+pub(crate) use file_ref::{fetch_verified, read_and_verify, read_verified, read_with_crc};
 pub(crate) use input_file::InputFile;
 pub(crate) use location::{Storage, StorageLocation};
 pub(crate) use read_ahead::read_each;

@@ -192,6 +192,7 @@ mod tests {
             memory_bytes: 0,
             samples: Vec::new(),
             is_deduplicated: false,
+            delta_crc: None,
             delta: None,
             output: None,
             output_sample: Vec::new(),

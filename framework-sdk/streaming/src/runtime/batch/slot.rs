@@ -203,11 +203,14 @@ impl SlotRunner {
     /// Writes the slot's files, and returns its result.
     pub(super) fn stage(&self, task: &SlotTask, progress: SlotProgress) -> Result<SlotResult, SlotFailure> {
         let mut delta = None;
+        let mut delta_crc = None;
         let groups = progress.groups.unwrap_or_default();
         if !groups.is_empty() {
             let name = names::unique(task.batch, task.generation, &format!("delta{:05}", task.slot));
-            let written = state::write(self.disk, &self.state_dir, &name, &groups);
-            delta = Some(written.map_err(state_failure)?);
+            let written = state::write_with_crc(self.disk, &self.state_dir, &name, &groups);
+            let (reference, crc) = written.map_err(state_failure)?;
+            delta = Some(reference);
+            delta_crc = Some(crc);
         } else if progress.candidates.bytes() > 0 {
             let name = names::unique(task.batch, task.generation, &format!("rows{:05}", task.slot));
             delta =
@@ -249,6 +252,7 @@ impl SlotRunner {
             memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             is_deduplicated: false,
             delta,
+            delta_crc,
             output: output.file,
             output_sample: progress.output.sample.rows,
             embedded_output: output.embedded,

@@ -160,6 +160,9 @@ pub(crate) struct SlotResult {
     pub(crate) is_deduplicated: bool,
     /// The state delta (partial aggregates), if the job aggregates.
     pub(crate) delta: Option<FileRef>,
+    /// The delta's [`FileRef::compute_crc`]. `None` from an older executor, and for a row file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) delta_crc: Option<u32>,
     /// Staged output, if the job does not aggregate.
     pub(crate) output: Option<OutputFile>,
     /// The first rows of `output`. Empty from an older executor.

@@ -42,6 +42,19 @@ pub(crate) fn write(
     write_with_seen(disk, dir, name, groups, std::iter::empty())
 }
 
+/// Like [`write()`], and also returns the file's [`FileRef::compute_crc`].
+pub(crate) fn write_with_crc(
+    disk: Disk,
+    dir: &StorageLocation,
+    name: &str,
+    groups: &GroupTable,
+) -> Result<(FileRef, u32), StateError> {
+    let content = encode_file(name, groups, std::iter::empty())?;
+    let reference = disk.write_new(dir, name, &content)?;
+    let crc = reference.compute_crc(&content);
+    Ok((reference, crc))
+}
+
 /// Writes `groups` and `seen` as a new file.
 pub(super) fn write_with_seen<'a>(
     disk: Disk,
@@ -50,6 +63,14 @@ pub(super) fn write_with_seen<'a>(
     groups: &GroupTable,
     seen: impl Iterator<Item = SeenKey<'a>> + Clone,
 ) -> Result<FileRef, StateError> {
+    Ok(disk.write_new(dir, name, &encode_file(name, groups, seen)?)?)
+}
+
+fn encode_file<'a>(
+    name: &str,
+    groups: &GroupTable,
+    seen: impl Iterator<Item = SeenKey<'a>> + Clone,
+) -> Result<Vec<u8>, StateError> {
     let mut seen_count = 0usize;
     let mut seen_bytes = 0;
     for key in seen.clone() {
@@ -65,7 +86,7 @@ pub(super) fn write_with_seen<'a>(
         content.reserve_exact(seen_bytes);
         seen.for_each(|key| content.extend_from_slice(key.encoded));
     }
-    Ok(disk.write_new(dir, name, &content)?)
+    Ok(content)
 }
 
 /// Writes the groups and seen keys of `deltas` as a new file. Merging it has the same effect as merging them in order.

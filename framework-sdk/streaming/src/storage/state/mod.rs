@@ -22,7 +22,7 @@ mod shards;
 mod tests;
 
 pub use file::StateError;
-pub(crate) use file::write;
+pub(crate) use file::{write, write_with_crc};
 pub use refs::{Shard, StateRefs};
 pub(crate) use rows::RowBuffer;
 pub(crate) use shards::ShardedState;

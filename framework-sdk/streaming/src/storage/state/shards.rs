@@ -7,7 +7,7 @@ use crate::language::value::Value;
 use crate::operators::state::{KeyedState, ShardContent, find_shard, parallel, shard_hasher};
 use crate::operators::{Duplicates, GroupTable, SeenKey, StatefulOperators, StoredGroup};
 use crate::storage::register::Committed;
-use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_verified};
+use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_with_crc};
 
 /// Number of a file's groups that are divided among the shards and merged in one step.
 const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 15 };
@@ -70,8 +70,13 @@ impl ShardedState {
 
     /// Merges a delta. Deltas must be merged in input order.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
+        self.add_with_crc(reference, None)
+    }
+
+    /// Like [`Self::add`], but quicker with the writer's [`FileRef::compute_crc`].
+    pub(crate) fn add_with_crc(&mut self, reference: &FileRef, crc: Option<u32>) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());
-        let content = read_verified(&self.dir, reference)?;
+        let content = read_with_crc(&self.dir, reference, crc)?;
         let tracks_updates = self.memory.is_running() && !self.operators().withholds_rows;
         self.merge_file(reference, &content, &[], tracks_updates)
     }

@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedMutRandom, IndexedRandom};
 use rand::{Rng, SeedableRng};
 
-use super::{ShardedState, StateError, write};
+use super::{ShardedState, StateError, write, write_with_crc};
 use crate::language::job::Job;
 use crate::language::value::Value;
 use crate::operators::tests::close;
@@ -219,4 +219,31 @@ fn mutated_accumulators_are_rejected_or_merged_without_a_panic() {
         }
     }
     assert!((100..1900).contains(&rows), "{rows} mutations gave a row");
+}
+
+#[test]
+fn the_crc_of_a_new_delta_covers_its_content_and_its_reference() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(TUMBLING, &FUNCTIONS[..1]).with_base(dir.path()).unwrap();
+    let files = job.checkpoint.state_dir();
+    DISK.prepare(&files).unwrap();
+
+    let aggregator = Aggregator::new(&job).unwrap();
+    let mut table = aggregator.new_table();
+    aggregator.observe(&mut table, &[Value::Null, Value::Null, Value::Int(1), Value::Null], 0, None).unwrap();
+    let (delta, crc) = write_with_crc(DISK, &files, "delta", &table).unwrap();
+    let mut content = read_verified(&files, &delta).unwrap();
+
+    let accepts = |delta: &FileRef, crc: u32| {
+        let operators = StatefulOperators::new(&job).unwrap();
+        let mut state = ShardedState::load(operators, &job.checkpoint, &Committed::default()).unwrap();
+        state.add_with_crc(delta, Some(crc)).is_ok()
+    };
+    assert!(accepts(&delta, crc));
+    assert!(accepts(&delta, !crc), "the SHA-256 decides");
+    assert!(!accepts(&FileRef { sha256: "0".repeat(64), ..delta.clone() }, crc));
+
+    *content.last_mut().unwrap() ^= 2;
+    std::fs::write(files.path.join("delta"), content).unwrap();
+    assert!(!accepts(&delta, crc));
 }

@@ -180,7 +180,7 @@ impl PartlyMerged {
             deduplication.store_keys(&mut self.shards)?;
         }
         if let Some(delta) = result.delta.take() {
-            self.shards.add(&delta)?;
+            self.shards.add_with_crc(&delta, result.delta_crc)?;
         }
         self.results.push(result);
         Ok(())

@@ -44,6 +44,7 @@ fn done(slot: u32, attempt: &str) -> SlotResult {
         samples: Vec::new(),
         changes: Default::default(),
         is_deduplicated: false,
+        delta_crc: None,
         delta: None,
         output: None,
         output_sample: Vec::new(),
