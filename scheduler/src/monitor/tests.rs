@@ -9,7 +9,9 @@ use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState};
 use tepui_proto::v1;
 use tepui_raft_store::{Fault, Health, Peer, Status};
 use tepui_scheduler_core::Registry;
-use tepui_scheduler_core::registry::{AgentCharges, AgentRecord, DriverRecord, QuotaRecord, TaskRecord};
+use tepui_scheduler_core::registry::{
+    AgentCharges, AgentRecord, DriverRecord, QuotaRecord, RegisterKey, RegisterRecord, TaskRecord,
+};
 
 use super::analyzer::ProblemTracker;
 use super::detect::tasks::TaskWatcher;
@@ -69,6 +71,31 @@ fn a_job_with_new_keys_is_reported_while_an_older_agent_can_get_its_driver() {
     assert!(why.starts_with("It uses `init`") && why.contains("on agent a1:"), "{why}");
     Arc::make_mut(registry.agents.get_mut("a1").unwrap()).deactivated = true;
     assert_eq!(find_reason(&registry), None);
+}
+
+#[test]
+fn queued_runs_are_reported_while_an_older_driver_has_their_job() {
+    let mut registry = with_agents(&["cpus:1"]);
+    let spec = Some(DriverSpec { name: Some("d".to_owned()), ..Default::default() });
+    let driver = DriverRecord { spec, state: DriverState::DriverRunning as i32, ..Default::default() };
+    registry.drivers.insert("d".into(), Arc::new(driver));
+
+    let times = RegisterRecord { value: vec![1_u8, 2].into(), ..Default::default() };
+    registry.registers.insert(RegisterKey { scope: "d".into(), key: "times.b".into() }, Arc::new(times));
+
+    for (state, results, expected) in
+        [("succeeded", Value::Null, true), ("stopped", Value::Null, false), ("running", json!({}), false)]
+    {
+        let job = json!({
+            "name": "b", "kind": "batch", "version": 1, "state": state,
+            "counts": tepui_jobs_status::Counts::default(), "results": results,
+        });
+        let mut jobs = JobLists::new();
+        jobs.entry("d".to_owned()).or_default().jobs = Arc::new([serde_json::from_value(job).unwrap()]);
+
+        let problems = detect::find_problems(Inputs { jobs: &jobs, ..inputs(&registry, 0) });
+        assert_eq!(problems.iter().any(|problem| problem.kind.name == "job_skipped"), expected, "{state}");
+    }
 }
 
 #[track_caller]

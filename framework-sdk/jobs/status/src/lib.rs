@@ -5,6 +5,7 @@
 pub mod constraint;
 pub mod limits;
 pub mod needs;
+mod paused;
 mod views;
 
 pub use views::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tepui_jobs_status::{FailedRun, RunResults};
+use tepui_jobs_status::{FailedRun, JobSummary, RunResults};
 use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{DriverRecord, Notice, NoticeState};
@@ -17,8 +17,10 @@ pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Pr
     let mut problems = Vec::new();
     for (driver, list) in with_drivers(registry, jobs) {
         for job in list.jobs.iter() {
-            let Some(results) = &job.results else { continue };
-            problems.extend(check_job(registry, driver, &job.name, results));
+            match &job.results {
+                Some(results) => problems.extend(check_job(registry, driver, &job.name, results)),
+                None => problems.extend(check_release(registry, driver, job)),
+            }
         }
     }
 
@@ -47,6 +49,21 @@ fn recall_problem(registry: &Registry, jobs: &JobLists, notice: &Notice) -> Opti
     let cause = Cause::reported(&notice.why, &notice.remedy, &notice.command);
     let problem = Problem::new(kind, subject, "", cause).since(notice.since_ms);
     Some(Problem { what: notice.what.clone(), failure_id: notice.failure_id.clone(), ..problem })
+}
+
+fn check_release(registry: &Registry, driver: &DriverRecord, job: &JobSummary) -> Option<Problem> {
+    if !job.needs_newer_driver(|key| registry.register(driver.name(), key).map(|record| &record.value[..])) {
+        return None;
+    }
+
+    let cause = Cause::new(
+        "its job driver is older than 0.4.0, and starts no followed or triggered runs",
+        "Upgrade or drain the older agents, then restart the job driver.",
+        &format!("tepui restart-driver {}", quote(driver.name())),
+    );
+    let problem =
+        Problem::new(problem::JOB_SKIPPED, Subject::job(registry, driver, &job.name), "is paused", cause);
+    Some(problem.until_dismissed(&format!("release/{}", driver.generation)))
 }
 
 fn check_job(registry: &Registry, driver: &DriverRecord, name: &str, results: &RunResults) -> Vec<Problem> {

@@ -404,3 +404,26 @@ fn old_results_give_way_in_a_nearly_full_store() {
     cluster.trigger("", "a", request(None, None)).unwrap();
     assert_eq!(cluster.time_states("a").len(), 32);
 }
+
+#[test]
+fn the_records_show_which_jobs_an_older_driver_would_pause() {
+    let list_paused = |cluster: &mut TestCluster| {
+        ["a", "b"].map(|name| {
+            let mut summary = cluster.status(name).summary;
+            let registers = &cluster.registers;
+            let read = |key: &str| registers.get(key).map(|value| &value[..]);
+            assert!(!summary.needs_newer_driver(read));
+
+            summary.results = None;
+            summary.needs_newer_driver(read)
+        })
+    };
+    let mut cluster = start(&[step("a", "@daily", &[]), step("b", FOLLOW_CRON, &["a"])]);
+    assert_eq!(list_paused(&mut cluster), [false, true]);
+
+    cluster.trigger("key", "a", request(Some("2027-01-10"), Some("2027-01-12"))).unwrap();
+    assert_eq!(list_paused(&mut cluster), [true, true]);
+
+    cluster.finish_all("a");
+    assert_eq!(list_paused(&mut cluster), [false, true]);
+}
