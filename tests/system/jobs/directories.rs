@@ -99,3 +99,27 @@ async fn waiting_fails_again_for_an_unchanged_stream_that_has_failed() -> Result
     assert_eq!(list_actions(&cluster, "run app").await?, "unchanged copy");
     cluster.expect_failure("run app --wait", "its driver is FAILED").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_together_exceed_a_bound_of_their_role_change_nothing() -> Result<()> {
+    let cluster = JobCluster::start().await?;
+    fs::create_dir_all(cluster.path("app/in"))?;
+    cluster.write("app/copy.toml", &format!("role = 'web'\n{STREAM}"))?;
+    for name in ["a", "b"] {
+        cluster.write(
+            &format!("app/{name}.toml"),
+            &format!("name = '{name}'\nkind = 'batch'\ncommand = 'true'"),
+        )?;
+    }
+
+    run_as(&cluster.0, None, "policy set web --drivers 1", 0).await?;
+    let refusal = "app/copy.toml: role 'web' has 0 of at most 1 drivers, and these files need 2 more";
+    cluster.expect_failure("run app --role web", refusal).await?;
+
+    run_as(&cluster.0, None, "policy set web --drivers 2", 0).await?;
+    assert_eq!(list_actions(&cluster, "run app --role web").await?, "create a, create b, create copy");
+
+    cluster.write("app/c.toml", "name = 'c'\nkind = 'batch'\ncommand = 'true'")?;
+    assert_contains(&list_actions(&cluster, "plan app --role web").await?, "create c");
+    Ok(())
+}

@@ -7,6 +7,7 @@
 //! Nothing about a set is stored. An interrupted run is repeated, and finds its earlier steps unchanged.
 
 mod failures;
+mod limits;
 mod order;
 mod planning;
 mod reading;

@@ -7,6 +7,7 @@ use tepui_jobs_core::{JobState, JobStatus};
 use tepui_streaming::submit::list_uploaded_files;
 
 use super::failures::{FileFailures, concerns_all_files};
+use super::limits::check_limits;
 use super::reading::{SetMember, Workload, WorkloadSet, describe_duplicate};
 use super::step::{SetAction, SetStep, StepReport, runs_once, to_source};
 use crate::api;
@@ -50,6 +51,7 @@ pub async fn plan(scope: &JobScope, set: WorkloadSet, spark: Option<&dyn SparkIn
     }
 
     failures.into_result()?;
+    check_limits(scope.client(), &steps).await?;
     Ok(SetPlan { steps })
 }
 
@@ -122,6 +124,7 @@ fn create_step(scope: &JobScope, lookups: &Arc<JobDirectory>, member: SetMember)
         job: None,
         scope,
         needs_submission: false,
+        adds_stream: false,
         stays_stopped: false,
         run_started_at_ms: 0,
         uploads: Vec::new(),
@@ -220,6 +223,7 @@ async fn plan_stream(step: &mut SetStep) -> Result<()> {
 
     let may_differ = compared.has_password && compared.ended.is_none();
     step.needs_submission = report.action != SetAction::Unchanged || may_differ;
+    step.adds_stream = !compared.exists || compared.ended.as_deref() == Some("finished");
     report.role = compared.role;
     report.changes = compared.changes;
     Ok(())

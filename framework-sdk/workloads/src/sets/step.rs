@@ -50,6 +50,8 @@ pub struct SetStep {
     pub(super) scope: JobScope,
     /// Also true for a stream that looks unchanged, but has a password.
     pub(super) needs_submission: bool,
+    /// Whether a stream is new or has finished, and so does not yet count against its role's bound.
+    pub(super) adds_stream: bool,
     /// Whether an unchanged job was stopped on request.
     pub(super) stays_stopped: bool,
     /// When the job's latest run started. The numbers of versions and runs repeat after a purge.
