@@ -15,6 +15,8 @@ use crate::logging::{LogArgs, SERVER_LOG};
 /// A stream's executor has one runtime worker for this many CPUs, up to a limit.
 const CPUS_PER_STREAM_WORKER: usize = 4;
 const MAX_STREAM_WORKERS: usize = 4;
+/// On one thread, an executor answers pings only between rounds of this many tasks. Each may decode a large request.
+const STREAM_TASKS_PER_ROUND: u32 = 15;
 
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     // A busy host runs one shim per task, so the shim saves memory by not starting a runtime.
@@ -39,9 +41,11 @@ fn configure_runtime(command: &Command) -> Builder {
         Command::StreamExecutor(_) => {
             let cpus = std::thread::available_parallelism().map_or(1, usize::from);
             if cpus <= CPUS_PER_STREAM_WORKER {
-                return Builder::new_current_thread();
+                runtime = Builder::new_current_thread();
+                runtime.event_interval(STREAM_TASKS_PER_ROUND);
+            } else {
+                runtime.worker_threads(cpus.div_ceil(CPUS_PER_STREAM_WORKER).min(MAX_STREAM_WORKERS));
             }
-            runtime.worker_threads(cpus.div_ceil(CPUS_PER_STREAM_WORKER).min(MAX_STREAM_WORKERS));
         }
         // It lives as long as its tasks and is mostly idle.
         Command::Executor(_) => {

@@ -28,7 +28,7 @@ const MAX_INLINE_BYTES: usize = 1 << 10;
 pub(super) struct RecordChecker {
     /// `None` if the job tolerates bad records.
     runner: Option<Arc<Mutex<SlotRunner>>>,
-    /// The check waits for nothing, and makes at most one row of a record.
+    /// The check waits for nothing, and its time depends only on the size of the request.
     is_quick: bool,
     clock: SteadyClock,
     python_failed_at: Arc<std::sync::Mutex<Option<Instant>>>,
@@ -39,7 +39,7 @@ impl RecordChecker {
         let is_strict = job.source.on_bad_record == OnBadRecord::Fail;
         Self {
             runner: is_strict.then(|| Arc::new(Mutex::new(SlotRunner::new(job, disk)))),
-            is_quick: job.operators.iter().all(Operator::is_scalar) && !job.has_keyed_state(),
+            is_quick: is_quick(job),
             clock: SteadyClock::start(None),
             python_failed_at: Arc::default(),
         }
@@ -72,5 +72,31 @@ impl RecordChecker {
             result
         });
         checked.await.map_err(|error| CheckError::Unavailable(error.to_string()))?
+    }
+}
+
+/// An expression can take seconds on a few bytes, with `repeat` or a pattern from the record. That would hold up the
+/// executor's pings and its WAL server.
+fn is_quick(job: &Job) -> bool {
+    !job.has_keyed_state() && job.operators.iter().all(|operator| matches!(operator, Operator::Project(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_expression_runs_on_the_event_loop() {
+        for (operators, expected) in [
+            ("", true),
+            (r#"{ map = "repeat('x', n)", as = 'text' }"#, false),
+            ("{ filter = 'n > 0' }", false),
+        ] {
+            let text = format!(
+                "name = 'a'\noperators = [{operators}]\nsink = {{ kind = 'webhook', url = 'http://localhost/in' }}\n\
+                 [source]\nkind = 'http'\nlisten = '127.0.0.1:0'\ncolumns = [{{ name = 'n', type = 'int' }}]\n"
+            );
+            assert_eq!(is_quick(&Job::from_toml_str(&text).unwrap()), expected, "{operators}");
+        }
     }
 }
