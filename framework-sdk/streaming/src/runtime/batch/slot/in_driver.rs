@@ -1,14 +1,14 @@
 //! The driver's own slot: runs a batch of a few received records, whose bytes its scan already has.
 //!
 //! Sending the task to an executor, which would fetch them again, costs far more than processing them. This is an
-//! attempt like any other, so if it fails, the executors run the slot and report the error.
+//! attempt like any other, so if it fails or takes long, the executors run the slot and report the error or stall.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tepui_std_ext::sync::lock;
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::SlotRunner;
 use crate::connectors::source::Chunk;
@@ -18,17 +18,21 @@ use crate::runtime::batch::{SlotResult, SlotTask};
 use crate::storage::{Disk, shared_dirs};
 
 const MAX_INPUT_BYTES: usize = 4 << 10;
-/// The executors get a batch this often, because their pool takes its events and checks their health only during one.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The executors get a batch this often. It shows whether they work, and their pool takes its events only during one.
 const DISPATCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the batches that are not worth an executor.
 #[derive(Default)]
 pub(crate) struct DriverSlot {
+    /// Locked by an attempt, even after its timeout, so at most one thread can hang.
     runner: Option<Arc<Mutex<SlotRunner>>>,
     /// The input of the next batch, if it is such a one.
     input: Option<Vec<Chunk>>,
     /// When a batch was last left to the executors. They get the first, which may have killed the previous driver.
     dispatched_at: Option<Instant>,
+    /// After a timeout, the executors get all batches until this time.
+    resumes_at: Option<Instant>,
 }
 
 impl DriverSlot {
@@ -44,7 +48,8 @@ impl DriverSlot {
     /// Returns the only result of a batch, or `None` if the executors have to run it.
     pub(crate) async fn run(&mut self, tasks: &[SlotTask], now: Instant) -> Option<SlotResult> {
         let result = self.attempt(tasks, now).await;
-        if result.is_none() {
+        // A batch without records reaches no executor.
+        if result.is_none() && !tasks.is_empty() {
             self.dispatched_at = Some(now);
         }
         result
@@ -53,21 +58,25 @@ impl DriverSlot {
     async fn attempt(&mut self, tasks: &[SlotTask], now: Instant) -> Option<SlotResult> {
         let chunks = self.input.take()?;
         let [task] = tasks else { return None };
-        if now >= self.dispatched_at? + DISPATCH_INTERVAL {
+        if now >= self.dispatched_at? + DISPATCH_INTERVAL || self.resumes_at.is_some_and(|at| now < at) {
             return None;
         }
 
-        let runner = self.runner.clone()?;
+        let mut runner = self.runner.clone()?.try_lock_owned().ok()?;
         let task = task.clone();
         let running = spawn_blocking(move || {
-            let mut runner = lock(&runner);
             runner.adopt_rules(&task);
             runner.reader = Box::new(ChunkReader(chunks));
 
             let progress = runner.read(&task).ok()?;
             runner.stage(&task, progress).ok()
         });
-        running.await.ok()?
+
+        let Ok(ended) = timeout(ATTEMPT_TIMEOUT, running).await else {
+            self.resumes_at = Some(now + DISPATCH_INTERVAL);
+            return None;
+        };
+        ended.ok()?
     }
 }
 
@@ -107,7 +116,7 @@ mod tests {
         slot.run(&[SlotTask { ranges, ..SlotTask::default() }], now).await.map(|result| result.bad)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_executors_get_the_first_batch_large_ones_and_one_in_each_interval() {
         let job = Job::from_toml_str(&format!("{JOB}on_bad_record = 'skip'")).unwrap();
         let mut slot = DriverSlot::default();
@@ -126,7 +135,43 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_without_records_is_not_the_executors_turn() {
+        let job = Job::from_toml_str(&format!("{JOB}on_bad_record = 'skip'")).unwrap();
+        let mut slot = DriverSlot::default();
+        let now = Instant::now();
+
+        assert!(slot.run(&[], now).await.is_none());
+        assert_eq!(run(&mut slot, &job, "x", now).await, None);
+        assert_eq!(run(&mut slot, &job, "x", now).await, Some(1));
+    }
+
+    #[test]
+    fn after_an_attempt_that_hangs_the_executors_get_the_batches_of_an_interval() {
+        let job = Job::from_toml_str(&format!("{JOB}on_bad_record = 'skip'")).unwrap();
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().start_paused(true).max_blocking_threads(1).build().unwrap();
+
+        runtime.block_on(async {
+            let zero = Instant::now();
+            let mut slot = DriverSlot { dispatched_at: Some(zero), ..DriverSlot::default() };
+            let (release, released) = std::sync::mpsc::channel();
+            let obstacle = spawn_blocking(move || released.recv());
+
+            let (result, ()) =
+                tokio::join!(run(&mut slot, &job, "x", zero), tokio::time::advance(2 * ATTEMPT_TIMEOUT));
+            assert_eq!(result, None);
+
+            release.send(()).unwrap();
+            obstacle.await.unwrap().unwrap();
+            drop(slot.runner.as_ref().unwrap().lock().await);
+
+            assert_eq!(run(&mut slot, &job, "x", zero + DISPATCH_INTERVAL / 2).await, None);
+            assert_eq!(run(&mut slot, &job, "x", zero + DISPATCH_INTERVAL).await, Some(1));
+        });
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn failures_state_and_directories_are_left_to_the_executors() {
         for rest in [
             "on_bad_record = 'fail'",
