@@ -99,3 +99,38 @@ async fn a_scan_after_a_signal_finds_the_same_records_as_a_new_driver() {
     }
     assert_eq!(position["sender/sender"].offset, 7);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_signaled_record_is_read_without_a_listing_and_again_until_it_is_committed() {
+    let mut fixture = Fixture::new("kind = 'http'\nnumbered = true");
+    AGENTS.into_iter().for_each(|agent| fixture.start(agent));
+    fixture.send_record("a1", 0).await;
+
+    let job = fixture.load_job();
+    let client = WalClient::of(&job);
+    let limits = ScanLimits { records: 100, bytes: 1 << 20 };
+    let stalls = StallTracker::default();
+    let mut position = Position::new();
+
+    // On a loaded host, the next listing may be due before the record arrives.
+    for number in 1..=20 {
+        let mut enumerator = open_enumerator(&job);
+        let listed = Box::pin(enumerator.scan(&position, limits, &stalls)).await.unwrap();
+        position.extend(listed.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)));
+        fixture.send_record("a1", number).await;
+        enumerator.wait_for_input(Instant::now() + TIMEOUT).await;
+
+        let no_listings = client.custody().scanning.lock().await;
+        let scanning = Box::pin(enumerator.scan(&position, limits, &stalls));
+        let Ok(signaled) = timeout(Duration::from_millis(200), scanning).await else { continue };
+        drop(no_listings);
+
+        enumerator.wait_for_input(Instant::now()).await;
+        let repeated = Box::pin(enumerator.scan(&position, limits, &stalls)).await;
+        for found in [signaled, repeated] {
+            assert_eq!(found.unwrap().chunks.iter().map(|chunk| chunk.ends.len()).sum::<usize>(), 1);
+        }
+        return;
+    }
+    panic!("every scan has listed the disks");
+}
