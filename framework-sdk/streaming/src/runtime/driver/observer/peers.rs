@@ -104,8 +104,8 @@ pub(crate) async fn observe_peers(
     }
 }
 
-/// A missed ping counts as a pending request to the executor's WAL server. Otherwise the check of a host without power
-/// would begin only with the next scan.
+/// Checks the WAL server of an executor that misses a ping. Otherwise the check of a host without power would begin
+/// only with the next scan.
 async fn check_overdue_receivers(client: &WalClient, connected: &ConnectedExecutors) -> Infallible {
     loop {
         connected.first_missed_ping.notified().await;
@@ -121,8 +121,8 @@ async fn suspect_if_silent(client: &WalClient, connected: &ConnectedExecutors, d
         return;
     }
 
-    // It may have responded meanwhile.
-    if connected.has_missed_ping(task) {
+    // No request may be waiting, so an outage that is shorter than the suspicion timeout must have no effect.
+    if connected.confirm_silence(task).await {
         client.suspect(disk).await;
     }
 }

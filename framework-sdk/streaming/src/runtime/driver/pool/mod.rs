@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::fleet::SlotActivity;
 use super::observer::Peer;
@@ -39,6 +39,8 @@ const INBOX_CAPACITY: usize = 1024;
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// An executor that has missed this many pings gets no slot that another can take.
 const AVOIDED_AFTER_PINGS: u32 = 2;
+/// The response to an overdue ping notifies nobody, so a wait for it polls.
+const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not
 /// enough.
@@ -193,6 +195,18 @@ impl ConnectedExecutors {
         lock(&self.members).values().any(|member| member.executor == task && member.missed_pings > 0)
     }
 
+    /// Waits until an executor that has missed a ping counts as silent. Returns `false` if it responds or leaves.
+    pub(super) async fn confirm_silence(&self, task: &str) -> bool {
+        let mut changes = self.changes();
+        while self.has_missed_ping(task) {
+            if self.silent_executors().contains(task) {
+                return true;
+            }
+            let _ = timeout(RESPONSE_POLL_INTERVAL, changes.changed()).await;
+        }
+        false
+    }
+
     fn set_missed_pings(&self, connection: ConnectionId, count: u32) {
         if let Some(member) = lock(&self.members).get_mut(&connection) {
             member.missed_pings = count;
@@ -301,6 +315,23 @@ mod tests {
 
         connected.end_attempt(connection, "t1");
         assert!(!connected.is_behind(connection) && connected.silent_executors().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silence_is_confirmed_only_after_the_suspicion_timeout() {
+        for (missed, is_silent) in [(0, false), (5, true)] {
+            let connected = ConnectedExecutors::default();
+            let connection = ConnectionId(1);
+            connected.join(connection, "x1", mpsc::channel(1).0);
+            connected.set_missed_pings(connection, 4);
+
+            let mut verdict = Box::pin(connected.confirm_silence("x1"));
+            timeout(Duration::from_secs(1), &mut verdict).await.unwrap_err();
+
+            connected.set_missed_pings(connection, missed);
+            connected.set_silent(connection, is_silent);
+            assert_eq!(verdict.await, is_silent);
+        }
     }
 
     #[test]
