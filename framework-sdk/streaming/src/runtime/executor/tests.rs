@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::HighestGeneration;
 use super::locate::{DriverLocation, DriverLocator, LocateError};
 use super::main::{ExecutorExit, serve_driver};
+use super::session::{SessionEnd, Worker};
 use crate::language::job::Job;
 use crate::runtime::driver::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, Point, Probe, Stopped};
@@ -396,7 +397,7 @@ async fn a_driver_of_a_lower_generation_is_rejected() {
         write_frame(&mut stream, &welcome).await.unwrap();
         read_frame::<FromExecutor>(&mut stream).await.is_err()
     };
-    let worker = super::session::Worker::new(&fixture.job, "x", 1, Disk::VOLATILE);
+    let worker = Worker::new(&fixture.job, "x", 1, Disk::VOLATILE);
     let serve = worker.serve(&address, &mut highest, || panic!("the handshake must not succeed"));
     let (hung_up, result) = tokio::join!(driver, serve);
     assert!(hung_up);
@@ -420,7 +421,7 @@ async fn a_secure_driver_admits_only_tls_with_the_job_key_despite_stalled_peers(
         let (events, mut inbox) = pool::event_channel();
         let mut admission = Admission::new(&fixture.job, 1, key.clone());
         admission.requires_tls = requires_tls;
-        let mut worker = super::session::Worker::new(job, "x", 1, Disk::VOLATILE);
+        let mut worker = Worker::new(job, "x", 1, Disk::VOLATILE);
         worker.uses_tls = uses_tls;
         let mut highest = HighestGeneration::load(fixture.dir.path()).unwrap();
         let listener = Listener::new(listener, admission, ConnectedExecutors::default(), events);
@@ -460,4 +461,27 @@ async fn an_executor_that_does_not_share_the_drivers_directories_exits() {
         exits.push(serve_driver(&fixture.job, "x", &locator, &mut highest, Disk::VOLATILE, TIMEOUT).await);
     }
     assert_eq!(exits, [ExecutorExit::Orphaned, ExecutorExit::DirNotShared(SharedDir::Checkpoint)]);
+}
+
+/// Names this generation only to a wait for a change, and never to a lookup.
+struct WatchingLocator(u64);
+
+impl DriverLocator for WatchingLocator {
+    async fn locate(&self) -> Result<DriverLocation, LocateError> {
+        Ok(DriverLocation::Unknown)
+    }
+
+    async fn wait_for_change(&self) -> Option<DriverLocation> {
+        Some(DriverLocation::Driver { address: String::new(), generation: self.0, mark: None })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_the_register_ends_a_silent_session_only_if_it_names_a_successor() {
+    let fixture = Fixture::new();
+    for (generation, expected) in [(1, None), (2, Some(SessionEnd::Replaced(2)))] {
+        let worker = Worker::new(&fixture.job, "x", 1, Disk::VOLATILE);
+        let locator = WatchingLocator(generation);
+        assert_eq!(timeout(TIMEOUT, worker.wait_for_successor(&locator, 1)).await.ok(), expected);
+    }
 }
