@@ -21,6 +21,8 @@ use crate::{HostKind, Identity, MaybeTls, Tls};
 
 /// Offers only X25519, which the servers of every release accept and which is as strong as the hosts' P-256 keys.
 /// Listing it first would not suffice: a rustls server chooses the much slower P-384 whenever the client has it.
+///
+/// Other servers and proxies may lack X25519, so this is only for clients that require a certificate of the cluster.
 static CLIENT_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider { kx_groups: vec![X25519], ..CryptoProvider::clone(&PROVIDER) })
 });

@@ -95,6 +95,16 @@ async fn hosts_agree_on_x25519_without_a_further_round_trip() {
     assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full));
 }
 
+#[test]
+fn clients_of_outside_servers_offer_the_nist_curves_too() {
+    let config = TrustRoots::none().into_client_config(Verification::Full);
+    let groups = &config.crypto_provider().kx_groups;
+
+    for name in [rustls::NamedGroup::X25519, rustls::NamedGroup::secp256r1, rustls::NamedGroup::secp384r1] {
+        assert!(groups.iter().any(|group| group.name() == name), "{name:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_fast_clock_at_an_issue_or_a_rotation_locks_no_host_out() {
     let next_year = unix_now() + 365 * 86_400;
