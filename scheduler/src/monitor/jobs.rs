@@ -41,6 +41,11 @@ pub(super) struct JobList {
 }
 
 impl JobList {
+    /// Returns whether the driver has ever given this leader a list, even an empty one.
+    pub(super) fn was_received(&self) -> bool {
+        self.bytes > 0
+    }
+
     pub(super) fn find(&self, name: &str) -> Option<&JobSummary> {
         self.jobs.get(self.jobs.binary_search_by(|job| job.name.as_str().cmp(name)).ok()?)
     }

@@ -9,7 +9,7 @@ use tepui_scheduler_core::registry::{DriverRecord, Notice, NoticeState};
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
-use crate::monitor::jobs::{JobLists, job_command, status_command, with_drivers};
+use crate::monitor::jobs::{JobList, JobLists, job_command, status_command, with_drivers};
 use crate::monitor::object::{Subject, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 
@@ -40,7 +40,7 @@ fn recall_problem(registry: &Registry, jobs: &JobLists, notice: &Notice) -> Opti
     let driver = registry.driver(notice.object_parent())?;
 
     let is_down = matches!(driver.state(), DriverState::DriverKilled | DriverState::DriverFailed);
-    let has_list = jobs.get(driver.name()).is_some_and(|list| !list.jobs.is_empty());
+    let has_list = jobs.get(driver.name()).is_some_and(JobList::was_received);
     if notice.state() != NoticeState::Firing || !is_down || has_list {
         return None;
     }
