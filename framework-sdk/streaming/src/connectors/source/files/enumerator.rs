@@ -345,7 +345,7 @@ impl FileEnumerator {
             listing::list_and_watch(&self.dir, &mut self.index.selection, &outputs, now, watcher.as_mut())?;
         let listing_time = started.elapsed();
         self.check_ancestors(&listing, now)?;
-        self.cleaner.forget_inherited(&mut self.index, &listing)?;
+        self.cleaner.check_listing(&mut self.index, &listing)?;
 
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();
@@ -370,18 +370,6 @@ impl FileEnumerator {
         self.rebuild_backlog();
         self.record_listing(&listing, watcher, listing_time);
         Ok(self.postponed.is_none())
-    }
-
-    fn rebuild_backlog(&mut self) {
-        let mut unread: Vec<_> = self
-            .index
-            .present()
-            .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
-            .filter(|(name, _)| !self.archived.contains(name))
-            .collect();
-        unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
-        self.backlog
-            .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
     }
 
     fn reconcile(

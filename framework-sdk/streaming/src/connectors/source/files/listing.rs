@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use nix::errno::Errno;
 use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 
+use super::cleanup::WORK_DIR;
 use super::lake::{self, ListedTables, TableFormat};
 use super::objects::list_objects;
 use super::watcher::DirectoryWatcher;
@@ -179,6 +180,8 @@ pub(super) struct Listing {
     pub(super) is_prefix_unused: bool,
     /// The number of keys that S3 returned, including those that are not input.
     pub(super) listed_keys: usize,
+    /// Some job has removed files from the source.
+    pub(super) has_cleanup_dir: bool,
     pub(super) tables: ListedTables,
     /// The objects that may be archived.
     pub(super) tiers: BTreeMap<String, StorageTier>,
@@ -317,6 +320,7 @@ fn list_directory(
                 // Only a full listing finds the files that a table owns.
                 watcher.is_reliable &= !TableFormat::may_be_log(&name);
             }
+            listing.has_cleanup_dir |= name == WORK_DIR;
             if is_ignored(&name, holds_output) {
                 continue;
             }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use ring::digest::{SHA256, digest};
 
+use super::cleanup::WORK_DIR;
 use super::fingerprint::read_head;
 use super::index::FileIndex;
 use super::lake::TableFormat;
@@ -97,6 +98,7 @@ impl ObjectSelector<'_> {
     fn add(&mut self, object: ListedObject) {
         self.listing.is_prefix_unused = false;
         self.listing.listed_keys += 1;
+        self.listing.has_cleanup_dir |= object.name.starts_with(WORK_DIR);
         if let Some((root, format)) = TableFormat::of_key(&object.name) {
             self.listing.tables.insert(root.to_owned(), format);
         }

@@ -107,7 +107,7 @@ async fn a_misquoted_column_stops_a_new_job_but_not_a_released_one() {
 
 #[tokio::test]
 async fn a_finite_job_deletes_all_its_input_wherever_it_is_killed() {
-    let job = [("source.cleanup", text("delete"))];
+    let job = [("source.cleanup", text("delete")), ("source.write_once", true.into())];
     for point in [Point::Planned, Point::BeforeCommit, Point::Committed, Point::Published] {
         let fixture = Fixture::new();
         write(&fixture.input("a.csv"), &records(0..25, |n| n));

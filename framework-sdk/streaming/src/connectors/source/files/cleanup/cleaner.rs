@@ -1,5 +1,6 @@
 //! The source cleaner: selects the files of each round, removes them once it is committed, and recovers from a crash.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::mem::take;
@@ -9,9 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 
 use super::RemovalOutcome;
-use super::local::{HeldFiles, LocalRemover};
-use super::marker::{CleanupMarker, name_round};
-use super::objects::{ignores_conditions, remove_objects};
+use super::held::HeldFiles;
+use super::local::LocalRemover;
+use super::marker::{CleanupMarker, locate_work_dir, name_round};
+use super::objects::{CopiedObjects, ensure_conditional, remove_objects};
+use super::writers::OpenWriters;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::files::index::FileIndex;
 use crate::connectors::source::files::listing::{Listing, unix_ns};
@@ -23,8 +26,12 @@ use crate::storage::problems::{ProblemKind, ProblemTracker};
 
 /// More than a batch reads, so that the removal keeps up.
 const MAX_FILES_PER_ROUND: usize = 4096;
-/// In S3, the files of a step are removed concurrently.
-const FILES_PER_STEP: usize = 16;
+/// The objects of a step are removed concurrently.
+const OBJECTS_PER_STEP: usize = 16;
+/// The local files of a step share one search for their writers.
+const FILES_PER_STEP: usize = 64;
+/// A step takes no further file beyond this size, because it may have to copy them.
+const MAX_STEP_BYTES: u64 = 256 << 20;
 /// No further step starts after this time, until the engine has had its turn.
 const MAX_TURN_TIME: Duration = Duration::from_millis(500);
 /// The longest time between two searches for files that are due. It also paces retries.
@@ -33,10 +40,9 @@ const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 const MIN_OBSERVED_TIME: Duration = Duration::from_mins(15);
 
 const CLEANUP_FAILED: ProblemKind = ProblemKind("cleanup_failed");
-const CLEANUP_UNCONDITIONAL: ProblemKind = ProblemKind("cleanup_unconditional");
 const WRITTEN_AFTER_CLEANUP: ProblemKind = ProblemKind("written_after_cleanup");
 
-/// Removes the committed files of one source. It does nothing for a job that has never had `source.cleanup`.
+/// Removes the committed files of one source.
 pub(in super::super) struct SourceCleaner {
     job: String,
     source: Source,
@@ -59,10 +65,9 @@ pub(in super::super) struct SourceCleaner {
     last_error: String,
     claim_error: Option<io::Error>,
     held: HeldFiles,
-    /// A file that has grown after its removal, until that is reported.
-    grown: Option<String>,
-    /// The server deletes objects whatever their ETag, and that is not reported yet.
-    is_unconditional: bool,
+    /// Records were written to a removed file. No more files are removed until a user has dealt with them.
+    has_unread_records: bool,
+    copied: CopiedObjects,
 }
 
 impl SourceCleaner {
@@ -83,8 +88,8 @@ impl SourceCleaner {
             last_error: String::new(),
             claim_error: None,
             held: HeldFiles::default(),
-            grown: None,
-            is_unconditional: false,
+            has_unread_records: false,
+            copied: CopiedObjects::default(),
         }
     }
 
@@ -104,19 +109,21 @@ impl SourceCleaner {
         let is_new_job = index.is_empty() && index.cleanup.is_none();
         let round = index.cleanup.get_or_insert_default();
         if let Some(marker) = marker {
-            if marker.round > round.number && !is_new_job {
+            // An endless job that finds its own marker was reset or restored to its start, or runs elsewhere too.
+            let takes_over = is_new_job && (self.source.finite || marker.job != self.job);
+            if marker.round > round.number && !takes_over {
                 let detail = format!(
-                    "job {} has removed input since the backup or savepoint that this job resumes from; put back the \
-                     files that were archived after {}, or accept their loss, and then delete {path}",
+                    "job {} has removed input that this run has not read, as after a restore or a fresh start; put \
+                     back the files that were archived after {}, or accept their loss, and then delete {path}",
                     marker.job,
                     name_round(&marker.job, round.number)
                 );
                 return Err(SourceError::invalid(&self.dir.path.display().to_string(), detail));
             }
 
-            if marker
-                == CleanupMarker::new(&marker.job, round.number, &self.dir).map_err(SourceError::io(&path))?
-            {
+            let expected = CleanupMarker::new(&marker.job, round.number, &self.dir);
+            // A file that is stuck in a claim will return, so it must not be forgotten.
+            if marker == expected.map_err(SourceError::io(&path))? && self.claim_error.is_none() {
                 self.inherited.clone_from(&round.files);
             }
             round.number = round.number.max(marker.round);
@@ -128,12 +135,28 @@ impl SourceCleaner {
         Ok(())
     }
 
-    /// Forgets the files that the previous driver has removed. Otherwise a new file could be taken for one of them.
-    pub(in super::super) fn forget_inherited(
+    /// Completes the recovery with the first listing.
+    ///
+    /// # Errors
+    /// As [`Self::recover`], for a job that is restored to a time before it had `source.cleanup`.
+    pub(in super::super) fn check_listing(
         &mut self,
         index: &mut FileIndex,
         listing: &Listing,
     ) -> Result<(), SourceError> {
+        if !self.is_recovered && listing.has_cleanup_dir && !self.source.finite {
+            // Another job's marker need not be readable.
+            if CleanupMarker::read(&self.dir).ok().flatten().is_some_and(|marker| marker.job == self.job) {
+                index.cleanup.get_or_insert_default();
+                self.recover(index)?;
+            }
+            self.is_recovered = true;
+        }
+        self.forget_inherited(index, listing)
+    }
+
+    /// Forgets the files that the previous driver has removed. Otherwise a new file could be taken for one of them.
+    fn forget_inherited(&mut self, index: &mut FileIndex, listing: &Listing) -> Result<(), SourceError> {
         if self.inherited.is_empty() {
             return Ok(());
         }
@@ -180,13 +203,7 @@ impl SourceCleaner {
             self.survey(index, if finite { Duration::ZERO } else { delay }, instant, now);
         }
 
-        while self.round_files.len() < MAX_FILES_PER_ROUND
-            && let Some((name, stamp)) = self.due.pop_front()
-        {
-            if let Some(entry) = index.get(&name).filter(|entry| entry.done && entry.stamp == stamp) {
-                self.round_files.push((name, entry));
-            }
-        }
+        self.fill_round(index);
         if self.has_round() {
             let last = index.cleanup.as_ref().map_or(0, |round| round.number);
             self.store_round(index, since_unix_epoch(now).as_secs().max(last.saturating_add(1)));
@@ -196,10 +213,32 @@ impl SourceCleaner {
         finite && (self.has_round() || index.present().any(|(_, entry)| is_unverified(entry)))
     }
 
+    /// Moves due files into the round. An open file waits for a later survey, for which a finite job has no time.
+    fn fill_round(&mut self, index: &FileIndex) {
+        let writers = LazyCell::new(OpenWriters::scan);
+        while self.round_files.len() < MAX_FILES_PER_ROUND
+            && let Some((name, stamp)) = self.due.pop_front()
+        {
+            let Some(entry) = index.get(&name).filter(|entry| entry.done && entry.stamp == stamp) else {
+                continue;
+            };
+            if self.dir.bucket.is_none()
+                && let Ok(file) = self.dir.path.join(&name).metadata()
+                && let Err(error) = writers.ensure_closed(&file)
+            {
+                if self.source.finite {
+                    self.record_failure(name, &error);
+                }
+                continue;
+            }
+            self.round_files.push((name, entry));
+        }
+    }
+
     /// Finds the files that are due.
     fn survey(&mut self, index: &FileIndex, delay: Duration, instant: Instant, now: SystemTime) {
         self.settle_claims();
-        self.grown = self.grown.take().or_else(|| self.held.take_grown(instant));
+        self.rescue_records(instant);
         self.failed.retain(|name| index.get(name).is_some());
 
         let earlier = take(&mut self.unchanged_since);
@@ -250,7 +289,7 @@ impl SourceCleaner {
         self.round_files.retain(|(name, entry)| {
             index.get(name) == Some(*entry) && index.list_copies(name).next().is_none()
         });
-        if let Err(error) = self.begin_round(committed, disk) {
+        if let Err(error) = self.begin_turn(committed, disk) {
             self.failed.extend(self.due.drain(..).map(|(name, _)| name));
             for (name, _) in take(&mut self.round_files) {
                 self.record_failure(name, &error);
@@ -259,7 +298,7 @@ impl SourceCleaner {
 
         let mut removed = Vec::new();
         while self.has_round() {
-            let step = self.round_files.split_off(self.round_files.len().saturating_sub(FILES_PER_STEP));
+            let step = self.take_step();
             let outcomes = self.remove(index, &step, committed, disk);
             for ((name, _), outcome) in step.into_iter().zip(outcomes) {
                 match outcome {
@@ -277,13 +316,29 @@ impl SourceCleaner {
         self.forget(index, &removed, disk)
     }
 
-    /// Checks the archive and writes the marker, unless an earlier turn of the round has.
-    fn begin_round(&mut self, round: u64, disk: Disk) -> io::Result<()> {
-        if self.marked_round == Some(round) {
-            return Ok(());
+    fn take_step(&mut self) -> Vec<(String, TrackedFile)> {
+        let limit = if self.dir.bucket.is_some() { OBJECTS_PER_STEP } else { FILES_PER_STEP };
+        let mut step = Vec::new();
+        let mut bytes = 0;
+        while step.len() < limit
+            && bytes < MAX_STEP_BYTES
+            && let Some((name, entry)) = self.round_files.pop()
+        {
+            bytes += entry.stamp.size;
+            step.push((name, entry));
         }
-        self.check_archive()?;
+        step
+    }
 
+    /// Checks that files may be removed, and writes the marker unless an earlier turn of the round has.
+    fn begin_turn(&mut self, round: u64, disk: Disk) -> io::Result<()> {
+        self.check_archive()?;
+        self.rescue_records(Instant::now());
+        if self.has_unread_records {
+            return Err(io::Error::other("a producer has written to a removed file"));
+        }
+
+        let is_write_once = self.dir.cleanup.as_ref().is_some_and(|cleanup| cleanup.write_once);
         match (CleanupMarker::read(&self.dir)?, &self.dir.bucket) {
             (Some(marker), _) if marker.job != self.job && Some(marker.round) != self.marked_round => {
                 let other = marker.job;
@@ -294,7 +349,8 @@ impl SourceCleaner {
             (Some(marker), _) if marker.round > round => {
                 return Err(io::Error::other("another driver has begun a later round"));
             }
-            (None, Some(bucket)) => self.is_unconditional = ignores_conditions(bucket.client(), &self.dir)?,
+            (Some(marker), _) if marker.round == round && self.marked_round == Some(round) => return Ok(()),
+            (_, Some(bucket)) if !is_write_once => ensure_conditional(bucket.client(), &self.dir)?,
             _ => {}
         }
 
@@ -330,20 +386,26 @@ impl SourceCleaner {
     ) -> Vec<io::Result<RemovalOutcome>> {
         if let Some(bucket) = &self.dir.bucket {
             let archive = self.dir.archive_path().map(|path| path.join(name_round(&self.job, round)));
-            return remove_objects(bucket.client(), &self.dir.path, files, archive.as_deref());
+            return remove_objects(bucket.client(), &self.dir.path, files, archive.as_deref(), &self.copied);
         }
 
         let remover = LocalRemover { job: &self.job, source: &self.source, dir: &self.dir, disk };
-        let mut outcomes = Vec::new();
-        for (name, entry) in files {
-            let mut copies = ["gz", "zst", "zstd"].into_iter().map(|extension| format!("{name}.{extension}"));
-            if copies.any(|copy| index.get(&copy).is_none() && self.dir.path.join(copy).exists()) {
-                outcomes.push(Err(io::Error::other("it is being compressed")));
-            } else {
-                outcomes.push(remover.remove(name, *entry, round, &mut self.held));
-            }
+        remover.remove(index, files, round, &mut self.held)
+    }
+
+    fn rescue_records(&mut self, now: Instant) {
+        if self.dir.bucket.is_some() {
+            return;
         }
-        outcomes
+
+        let dir = self.locate_unread_records();
+        let rescued = self.held.rescue(&dir, now);
+        self.has_unread_records = rescued.is_err() || dir.exists();
+        self.claim_error = rescued.err().or(self.claim_error.take());
+    }
+
+    fn locate_unread_records(&self) -> PathBuf {
+        locate_work_dir(&self.dir).join("unread")
     }
 
     fn forget(&mut self, index: &mut FileIndex, removed: &[String], disk: Disk) -> Result<(), SourceError> {
@@ -379,7 +441,7 @@ impl SourceCleaner {
         self.next_survey_at = Some(Instant::now() + MAX_SURVEY_INTERVAL);
     }
 
-    pub(in super::super) fn report(&mut self, problems: &ProblemTracker) {
+    pub(in super::super) fn report(&self, problems: &ProblemTracker) {
         let failure = match (&self.claim_error, self.failed.len()) {
             (Some(error), _) => Some(format!("failed to complete a removal: {error}")),
             (None, 0) => None,
@@ -389,18 +451,13 @@ impl SourceCleaner {
         };
         problems.set(CLEANUP_FAILED, failure.as_deref(), "correct that; a running job tries again");
 
-        if let Some(name) = self.grown.take() {
-            let message = format!("{name} was written to after its removal, and those records are not read");
-            let remedy =
-                "make the producer close its files, or raise `source.cleanup_delay` above its pauses";
-            problems.raise_until_dismissed(WRITTEN_AFTER_CLEANUP, &self.job, &message, remedy);
-        }
-        if take(&mut self.is_unconditional) {
-            let message =
-                "the server ignores `If-Match`, so an object that is replaced just as it is removed is lost";
-            let remedy = "give every object a new name, or turn `source.cleanup` off";
-            problems.raise_until_dismissed(CLEANUP_UNCONDITIONAL, &self.job, message, remedy);
-        }
+        let unread = self.has_unread_records.then(|| {
+            let dir = self.locate_unread_records();
+            format!("a producer has written to a removed file; those records are in {}", dir.display())
+        });
+        let remedy = "make the producer close its files, put the records into a new input file, and delete that \
+                      directory; until then no file is removed";
+        problems.set(WRITTEN_AFTER_CLEANUP, unread.as_deref(), remedy);
     }
 }
 

@@ -4,18 +4,21 @@
 //! that is used once, and verified there. If a producer was faster, the file is put back. A claim's name says which
 //! file was meant, so any driver can complete it: `ROUND_ID-SIZE-MTIME_UUID/relative/path`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
 use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir};
 use uuid::Uuid;
 
 use super::RemovalOutcome;
+use super::held::{HeldFile, HeldFiles};
 use super::marker::{locate_work_dir, name_round};
+use super::writers::OpenWriters;
+use crate::connectors::source::files::index::FileIndex;
 use crate::connectors::source::files::listing::{is_dangling, is_hidden};
 use crate::connectors::source::files::open_file::{OpenFile, is_sealed};
 use crate::connectors::source::scan::ScanLimits;
@@ -23,10 +26,13 @@ use crate::language::job::{Directory, Source};
 use crate::storage::Disk;
 use crate::storage::file_index::{FileStamp, TrackedFile};
 
-/// Bounds of the removed files that stay open, and so keep their disk space.
-const MAX_HELD_FILES: usize = 16;
-const MAX_HELD_BYTES: u64 = 256 << 20;
-const MAX_HELD_TIME: Duration = Duration::from_hours(24);
+/// A file that has left the source directory, and is yet to be verified.
+struct Claim {
+    dir: PathBuf,
+    name: String,
+    round: u64,
+    version: String,
+}
 
 pub(super) struct LocalRemover<'a> {
     pub(super) job: &'a str,
@@ -38,37 +44,62 @@ pub(super) struct LocalRemover<'a> {
 impl LocalRemover<'_> {
     pub(super) fn remove(
         &self,
+        index: &FileIndex,
+        files: &[(String, TrackedFile)],
+        round: u64,
+        held: &mut HeldFiles,
+    ) -> Vec<io::Result<RemovalOutcome>> {
+        let claims: Vec<_> =
+            files.iter().map(|(name, entry)| self.claim(index, name, *entry, round)).collect();
+        // Only now can no further producer open them.
+        let writers = OpenWriters::scan();
+
+        let complete = |claimed: io::Result<Option<(Claim, HeldFile)>>| -> io::Result<RemovalOutcome> {
+            let Some((claim, file)) = claimed? else { return Ok(RemovalOutcome::Changed) };
+            let outcome = self.settle(&claim, &writers)?;
+            if outcome == RemovalOutcome::Removed {
+                held.add(file);
+            }
+            Ok(outcome)
+        };
+        claims.into_iter().map(complete).collect()
+    }
+
+    /// Renames a file into a new claim, unless it is missing or has changed.
+    fn claim(
+        &self,
+        index: &FileIndex,
         name: &str,
         entry: TrackedFile,
         round: u64,
-        held: &mut HeldFiles,
-    ) -> io::Result<RemovalOutcome> {
+    ) -> io::Result<Option<(Claim, HeldFile)>> {
         let path = self.dir.path.join(name);
         // Opening makes an NFS client ask the server for the metadata.
         let file = match File::open(&path) {
-            Err(error) if is_dangling(&error) => return Ok(RemovalOutcome::Changed),
+            Err(error) if is_dangling(&error) => return Ok(None),
             file => file?,
         };
         let metadata = file.metadata()?;
         if !entry.stamp.is_like(FileStamp::new(&metadata, UNIX_EPOCH)) {
-            return Ok(RemovalOutcome::Changed);
+            return Ok(None);
         }
-        self.ensure_removable(name, entry)?;
+        self.ensure_removable(index, name, entry)?;
 
         let version = describe_version(&metadata);
-        let claim = locate_work_dir(self.dir).join(format!("{round}_{version}_{}", Uuid::new_v4()));
-        let claimed = claim.join(name);
+        let dir = locate_work_dir(self.dir).join(format!("{round}_{version}_{}", Uuid::new_v4()));
+        let claimed = dir.join(name);
         fs::create_dir_all(parent_dir(&claimed))?;
-        let outcome = fs::rename(&path, &claimed).and_then(|()| self.settle(&claimed, name, round, &version));
-        prune(&claim);
+        fs::rename(&path, &claimed).inspect_err(|_| prune(&dir))?;
 
-        if matches!(outcome, Ok(RemovalOutcome::Removed)) && !is_sealed(self.dir, name) {
-            held.add(HeldFile { name: name.to_owned(), file, size: metadata.len(), since: Instant::now() });
-        }
-        outcome
+        let held = HeldFile { name: name.to_owned(), file, size: metadata.len(), since: Instant::now() };
+        Ok(Some((Claim { dir, name: name.to_owned(), round, version }, held)))
     }
 
-    fn ensure_removable(&self, name: &str, entry: TrackedFile) -> io::Result<()> {
+    fn ensure_removable(&self, index: &FileIndex, name: &str, entry: TrackedFile) -> io::Result<()> {
+        let mut copies = ["gz", "zst", "zstd"].into_iter().map(|extension| format!("{name}.{extension}"));
+        if copies.any(|copy| index.get(&copy).is_none() && self.dir.path.join(copy).exists()) {
+            return Err(io::Error::other("it is being compressed"));
+        }
         if self.dir.path.join(name).canonicalize()? != self.dir.path.canonicalize()?.join(name) {
             return Err(io::Error::other("its path has a symbolic link"));
         }
@@ -94,7 +125,7 @@ impl LocalRemover<'_> {
             claims => claims?,
         };
 
-        let mut result = Ok(());
+        let mut abandoned = Vec::new();
         for claim in claims {
             let claim = claim?;
             let label = claim.file_name().to_string_lossy().into_owned();
@@ -102,28 +133,48 @@ impl LocalRemover<'_> {
             let [round, version, _] = parts[..] else { continue };
             let Ok(round) = round.parse::<u64>() else { continue };
 
-            if claim.file_type()?.is_dir() {
-                if let Some(name) = find_claimed(&claim.path())? {
-                    result =
-                        result.and(self.settle(&claim.path().join(&name), &name, round, version).map(drop));
-                }
-                prune(&claim.path());
+            if !claim.file_type()?.is_dir() {
+                continue;
+            }
+            let dir = claim.path();
+            match find_claimed(&dir)? {
+                Some(name) => abandoned.push(Claim { dir, name, round, version: version.to_owned() }),
+                None => prune(&dir),
+            }
+        }
+        if abandoned.is_empty() {
+            return Ok(());
+        }
+
+        let writers = OpenWriters::scan();
+        let mut result = Ok(());
+        for claim in abandoned {
+            // A file that is back in the source waits for another round.
+            if let Err(error) = self.settle(&claim, &writers)
+                && claim.dir.exists()
+            {
+                result = Err(error);
             }
         }
         result
     }
 
-    /// Removes a claimed file if it has the expected `version`, and otherwise puts it back.
-    fn settle(&self, claimed: &Path, name: &str, round: u64, version: &str) -> io::Result<RemovalOutcome> {
-        let outcome = self.dispose(claimed, name, round, version);
+    /// Removes a claimed file if it is closed and has the expected version, and otherwise puts it back.
+    fn settle(&self, claim: &Claim, writers: &OpenWriters) -> io::Result<RemovalOutcome> {
+        let claimed = claim.dir.join(&claim.name);
+        let outcome = fs::symlink_metadata(&claimed)
+            .and_then(|file| writers.ensure_closed(&file))
+            .and_then(|()| self.dispose(&claimed, &claim.name, claim.round, &claim.version));
         if !matches!(outcome, Ok(RemovalOutcome::Removed)) {
-            self.put_back(claimed, name).map_err(|error| {
+            self.put_back(&claimed, &claim.name).map_err(|error| {
                 io::Error::other(format!(
                     "{} may have unread records, and cannot be put back: {error}",
                     claimed.display()
                 ))
             })?;
         }
+
+        prune(&claim.dir);
         outcome
     }
 
@@ -232,38 +283,6 @@ fn prune(dir: &Path) {
     drop(fs::remove_dir(dir));
 }
 
-struct HeldFile {
-    name: String,
-    file: File,
-    size: u64,
-    since: Instant,
-}
-
-/// The last removed files, which stay open to show whether a producer still writes to them.
-#[derive(Default)]
-pub(super) struct HeldFiles(VecDeque<HeldFile>);
-
-impl HeldFiles {
-    fn add(&mut self, file: HeldFile) {
-        if file.size <= MAX_HELD_BYTES {
-            self.0.push_back(file);
-        }
-        while self.0.len() > MAX_HELD_FILES
-            || self.0.iter().map(|held| held.size).sum::<u64>() > MAX_HELD_BYTES
-        {
-            self.0.pop_front();
-        }
-    }
-
-    /// Closes a file that has grown since its removal, and returns its former name.
-    pub(super) fn take_grown(&mut self, now: Instant) -> Option<String> {
-        self.0.retain(|held| now < held.since + MAX_HELD_TIME);
-        let grown =
-            self.0.iter().position(|held| held.file.metadata().is_ok_and(|file| file.len() > held.size))?;
-        self.0.remove(grown).map(|held| held.name)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -273,7 +292,8 @@ mod tests {
     fn an_abandoned_claim_is_removed_only_if_it_has_the_intended_file() {
         let root = tempfile::tempdir().unwrap();
         let text = "name = 'a'\nsink.kind = 'stdout'\n\
-                    source = { kind = 'files', path = 'in', cleanup = 'delete', columns = [{ name = 'x' }] }";
+                    source = { kind = 'files', path = 'in', cleanup = 'delete', write_once = true, \
+                    columns = [{ name = 'x' }] }";
         let job = Job::from_toml_str(text).unwrap().with_base(root.path()).unwrap();
         let dir = job.source.directory().unwrap();
         for (name, content) in [("same", "1"), ("k=1/grown", "12"), ("taken", "13")] {

@@ -11,18 +11,22 @@
 //! cleaner.rs  selects the rounds, runs and recovers them, and reports problems
 //! marker.rs   the last round, as stored in the source
 //! local.rs    removes a local file
+//! writers.rs  finds the files that producers have open
+//! held.rs     rescues what is written to a removed file
 //! objects.rs  removes an object
 //! ```
 
 mod cleaner;
+mod held;
 mod local;
 mod marker;
 mod objects;
+mod writers;
 
 pub(super) use cleaner::SourceCleaner;
 
 /// The directory in the source that has the marker, and the files that are being removed.
-const WORK_DIR: &str = ".tepui-cleanup";
+pub(super) const WORK_DIR: &str = ".tepui-cleanup";
 
 /// The result of a removal without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::FileEnumerator;
 use crate::connectors::source::error::SourceError;
-use crate::connectors::source::files::listing::{Listing, MAX_FILES};
+use crate::connectors::source::files::backlog::UnreadFile;
+use crate::connectors::source::files::listing::{Listing, MAX_FILES, reading_order};
 use crate::connectors::source::files::reconcile::PAUSE_FACTOR;
 use crate::connectors::source::files::watcher::DirectoryWatcher;
 use crate::language::job::{Directory, Job};
@@ -114,6 +115,18 @@ impl FileEnumerator {
         self.rebuild_backlog();
         self.keep_unsettled(changes);
         self.listed_files <= MAX_FILES as u64
+    }
+
+    pub(super) fn rebuild_backlog(&mut self) {
+        let mut unread: Vec<_> = self
+            .index
+            .present()
+            .filter(|(name, file)| !file.done || self.unterminated.contains(*name))
+            .filter(|(name, _)| !self.archived.contains(name))
+            .collect();
+        unread.sort_by_cached_key(|(name, _)| reading_order(name));
+        self.backlog
+            .replace(unread.into_iter().map(|(name, file)| UnreadFile::new(&self.dir, name, file)).collect());
     }
 
     /// Returns the watcher for the next full listing, if it should have one.

@@ -6,9 +6,9 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::storage::problems::ProblemTracker;
 
-const DELETE: &str = "cleanup = 'delete'\ncleanup_delay = '0s'";
-const ARCHIVE: &str =
-    "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\nrecursive = true";
+const DELETE: &str = "cleanup = 'delete'\ncleanup_delay = '0s'\nwrite_once = true";
+const ARCHIVE: &str = "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\n\
+                       write_once = true\nrecursive = true";
 
 impl Watched {
     fn with_cleanup(keys: &'static str) -> Self {
@@ -68,7 +68,7 @@ fn a_reused_name_is_new_input_even_after_a_crash_and_is_archived_again() {
 
 #[test]
 fn a_file_stays_until_its_delay_has_passed_and_its_round_is_committed() {
-    let mut dir = Watched::with_cleanup("cleanup = 'delete'");
+    let mut dir = Watched::with_cleanup("cleanup = 'delete'\nwrite_once = true");
     dir.write("a.csv", "x\n1\n");
     assert_eq!(dir.drain_and_clean(), ["1"]);
 
@@ -121,15 +121,75 @@ fn a_file_that_cannot_be_removed_stays_and_is_reported() {
 }
 
 #[test]
-fn a_write_after_the_removal_is_reported() {
+fn a_file_stays_until_its_producer_closes_it() {
     let mut dir = Watched::with_cleanup(DELETE);
     let mut file = fs::File::create(dir.path("a.csv")).unwrap();
     file.write_all(b"x\n1\n").unwrap();
     assert_eq!(dir.drain_and_clean(), ["1"]);
+    assert_eq!(dir.problems(), "");
 
     file.write_all(b"2\n").unwrap();
-    assert_eq!(dir.drain(9), NONE);
-    assert!(dir.problems().starts_with("written_after_cleanup"));
+    drop(file);
+    assert_eq!(dir.drain_and_clean(), ["2"]);
+    assert!(!dir.path("a.csv").exists());
+}
+
+#[test]
+fn a_file_that_is_opened_after_the_commit_of_its_round_is_put_back() {
+    let mut dir = Watched::with_cleanup(DELETE);
+    dir.write("a.csv", "x\n1\n");
+    assert_eq!(dir.drain(9), ["1"]);
+
+    let mut file = fs::File::options().append(true).open(dir.path("a.csv")).unwrap();
+    dir.clean();
+    file.write_all(b"2\n").unwrap();
+    assert_eq!(dir.drain(9), ["2"]);
+}
+
+#[test]
+fn a_write_after_the_removal_is_rescued_and_suspends_the_cleanup() {
+    let mut dir = Watched::with_cleanup(DELETE);
+    dir.write("a.csv", "x\n1\n");
+    // Stands for a descriptor that the driver cannot see.
+    fs::hard_link(dir.path("a.csv"), dir.path("_link")).unwrap();
+    assert_eq!(dir.drain_and_clean(), ["1"]);
+
+    for record in [b"2\n", b"3\n"] {
+        dir.append("_link", record);
+        assert_eq!(dir.drain(9), NONE);
+    }
+    let unread = dir.path(".tepui-cleanup/00000000/unread");
+    assert_eq!(fs::read_to_string(unread.join("a.csv")).unwrap(), "2\n3\n");
+
+    dir.restart();
+    dir.write("b.csv", "x\n4\n");
+    assert_eq!(dir.drain_and_clean(), ["4"]);
+    assert!(dir.problems().contains("written_after_cleanup") && dir.path("b.csv").exists());
+
+    fs::remove_dir_all(unread).unwrap();
+    dir.restart();
+    assert_eq!(dir.drain_and_clean(), NONE);
+    assert!(!dir.path("b.csv").exists());
+}
+
+#[test]
+fn a_state_from_before_the_first_batch_or_the_cleanup_stops_the_job() {
+    let mut dir = Watched::with_cleanup("");
+    dir.write("a.csv", "x\n1\n");
+    dir.drain(9);
+    let before_cleanup = dir.snapshot.clone();
+
+    dir.keys = DELETE;
+    dir.restart();
+    dir.write("b.csv", "x\n2\n");
+    assert_eq!(dir.drain_and_clean(), ["2"]);
+
+    for (keys, snapshot) in [("", before_cleanup), (DELETE, None)] {
+        dir.keys = keys;
+        dir.snapshot = snapshot;
+        dir.restart();
+        assert!(dir.lasting_error().contains("has removed input"));
+    }
 }
 
 #[test]
@@ -155,6 +215,7 @@ fn an_older_state_stops_the_job_and_the_advice_works() {
 #[test]
 fn harmful_settings_are_refused() {
     for (keys, expected) in [
+        ("path = '/in', cleanup = 'delete'", "set `write_once = true`"),
         ("path = '/in', cleanup = 'archive'", "archive_path: missing"),
         ("path = '/in', cleanup = 'delete', archive_path = '/a'", "archive_path: needs"),
         ("path = '/in', cleanup = 'archive', archive_path = '/in/a'", "overlaps"),

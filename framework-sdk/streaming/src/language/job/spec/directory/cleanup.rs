@@ -26,6 +26,8 @@ pub struct SourceCleanup {
     pub archive_path: Option<PathBuf>,
     /// For how long a file of an endless job must be unchanged.
     pub delay: Duration,
+    /// The user promises that producers close each file within the delay, and replace no object.
+    pub write_once: bool,
 }
 
 impl SourceCleanup {
@@ -51,6 +53,7 @@ impl Directory {
 
 pub(super) fn read_cleanup(section: &mut Section<'_>, dir: &Directory) -> Option<SourceCleanup> {
     let mode = section.choice("cleanup", &CLEANUP_MODES);
+    let write_once = section.boolean("write_once");
     if mode != CleanupMode::Archive && section.has("archive_path") {
         section.reject("archive_path", "needs `cleanup = \"archive\"`");
     }
@@ -65,7 +68,12 @@ pub(super) fn read_cleanup(section: &mut Section<'_>, dir: &Directory) -> Option
         section.report("cleanup", "cannot be combined with `ignore_table_log`: it would corrupt the table");
     }
     let archive_path = (mode == CleanupMode::Archive).then(|| read_archive_path(section, dir));
-    Some(SourceCleanup { archive_path, delay: section.duration("cleanup_delay") })
+    if dir.bucket.is_none() && !write_once {
+        let message = "would lose the later records of a file that another user, container or host keeps open; if \
+                       producers close each file once it is written, set `write_once = true`";
+        section.report("cleanup", message);
+    }
+    Some(SourceCleanup { archive_path, delay: section.duration("cleanup_delay"), write_once })
 }
 
 fn read_archive_path(section: &mut Section<'_>, dir: &Directory) -> PathBuf {

@@ -154,7 +154,11 @@ async fn a_local_run_waits_for_a_server_that_is_busy_at_its_start() {
 #[test]
 fn only_the_committed_version_of_an_object_is_archived_and_failures_are_reported() {
     let source = MockedSource::new("STANDARD");
-    let changes = [("source.cleanup", "archive".into()), ("source.archive_path", "s3://b/old".into())];
+    let changes = [
+        ("source.cleanup", "archive".into()),
+        ("source.archive_path", "s3://b/old".into()),
+        ("source.write_once", true.into()),
+    ];
     let mut job = Job::from_toml_str(&edit(source.job("fail").as_toml(), &changes).unwrap()).unwrap();
     job.source.finite = true;
     let mut files = FileEnumerator::new(&job, job.source.directory().unwrap());
@@ -175,10 +179,31 @@ fn only_the_committed_version_of_an_object_is_archived_and_failures_are_reported
     assert_ne!(source.mock.find_header("DELETE /b/in/a.csv", "if-match"), "");
     assert_eq!(scan(&mut files, 2), "d");
 
-    // The mock ignores the condition of a deletion.
     let problems = ProblemTracker::default();
     files.report_problems(&problems);
-    assert!(
-        problems.list().iter().map(|problem| &problem.kind).eq(["cleanup_failed", "cleanup_unconditional"])
-    );
+    assert!(problems.list().iter().map(|problem| &problem.kind).eq(["cleanup_failed"]));
+}
+
+#[test]
+fn nothing_is_deleted_on_a_server_that_ignores_the_condition() {
+    for is_conditional in [false, true] {
+        let source = MockedSource::new("STANDARD");
+        if is_conditional {
+            source.mock.fail("DELETE /b/in/.tepui-cleanup/00000000/probe", 1, 412, "PreconditionFailed");
+        }
+        let changes = [("source.cleanup", "delete".into())];
+        let mut job = Job::from_toml_str(&edit(source.job("fail").as_toml(), &changes).unwrap()).unwrap();
+        job.source.finite = true;
+        let mut files = FileEnumerator::new(&job, job.source.directory().unwrap());
+        assert_eq!(scan(&mut files, 1), "abc");
+
+        let disk = crate::storage::Disk::VOLATILE;
+        let round = files.save(disk, "index").unwrap().cleanup.unwrap().number;
+        files.clean(round, disk).unwrap();
+
+        let problems = ProblemTracker::default();
+        files.report_problems(&problems);
+        assert_eq!(problems.list().is_empty(), is_conditional);
+        assert_eq!(source.mock.state().objects.contains_key("in/a.csv"), !is_conditional);
+    }
 }
