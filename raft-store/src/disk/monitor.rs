@@ -134,9 +134,11 @@ impl StorageMonitor {
     async fn trim_log(&self) {
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map(|id| id.index);
         let keep_bytes = self.snapshot_trigger.scale_limit(self.config.keep_bytes);
+        let first = self.log.purged().map_or(0, |id| id.index + 1);
+
         // Under heavy load, the snapshot is usually behind the purge point.
-        if let Some(upto) = self.snapshot_trigger.purge_point(keep_bytes).min(snapshot)
-            && Some(upto) > self.log.purged().map(|id| id.index)
+        if let Some(upto) = self.snapshot_trigger.next_purge(first, keep_bytes).min(snapshot)
+            && upto >= first
         {
             // An error means that Raft has stopped, so the log no longer grows.
             drop(self.raft.trigger().purge_log(upto).await);

@@ -17,6 +17,9 @@ use crate::config::Config;
 /// By default, the log is at most this many times as large as the snapshot, or has [`MIN_LOG_BYTES`].
 const MAX_LOG_FACTOR: u64 = 16;
 const MIN_LOG_BYTES: u64 = 16 << 20;
+/// A purge delays commits. It removes at most this many entries, unless the log is [`PURGE_SLACK_BYTES`] too long.
+const PURGE_STEP_ENTRIES: u64 = 1024;
+const PURGE_SLACK_BYTES: u64 = 8 << 20;
 /// Snapshots smaller than this many bytes do not lengthen the snapshot interval.
 const SMALL_SNAPSHOT_BYTES: u64 = 16 << 20;
 /// Distance between marks, in bytes of commands.
@@ -123,9 +126,16 @@ impl SnapshotTrigger {
         self.due.notified().await;
     }
 
+    /// Returns the last entry to purge now from a log that starts at the index `first`. An earlier process may have
+    /// left far more than `keep` bytes.
+    pub(crate) fn next_purge(&self, first: u64, keep: u64) -> Option<u64> {
+        let step = self.purge_point(keep).min(Some(first + PURGE_STEP_ENTRIES - 1));
+        step.max(self.purge_point(keep.saturating_add(PURGE_SLACK_BYTES)))
+    }
+
     /// Returns the last entry that can be purged while keeping at least `keep` bytes, counting only entries that this
     /// process applied.
-    pub(crate) fn purge_point(&self, keep: u64) -> Option<u64> {
+    fn purge_point(&self, keep: u64) -> Option<u64> {
         let marks = self.marks();
         let end = marks.total.checked_sub(keep)?;
         let purgeable = marks.list.partition_point(|(_, before)| *before <= end);
@@ -211,6 +221,23 @@ mod tests {
 
         let configured = SnapshotTrigger::from_config(&Config { keep_entries: 200_000, ..config });
         assert_eq!(configured.scale_limit(256 << 20), 256 << 20);
+    }
+
+    #[test]
+    fn a_long_log_is_purged_in_steps_unless_it_grows_fast() {
+        let trigger = SnapshotTrigger::new(u64::MAX, u64::MAX);
+        let keep = 16 << 20;
+        trigger.record_applied(30_000, 1, 100);
+        assert_eq!(trigger.next_purge(0, keep), None);
+
+        trigger.record_applied(30_001, 1, 16 << 20);
+        assert_eq!(trigger.next_purge(0, keep), Some(1023));
+        trigger.record_purged(1023);
+        assert_eq!(trigger.next_purge(1024, keep), Some(2047));
+        assert_eq!(trigger.next_purge(29_500, keep), Some(30_000));
+
+        trigger.record_applied(30_002, 1, 8 << 20);
+        assert_eq!(trigger.next_purge(1024, keep), Some(30_000));
     }
 
     #[test]
