@@ -29,6 +29,8 @@ const TEMP_FILE: &str = "log.redb.new";
 pub(super) const GUARD_FILE: &str = "log.guard";
 /// File name of the journal.
 pub(super) const JOURNAL_FILE: &str = "log.journal";
+/// A larger database is mostly free pages if all its entries fit in the cache.
+const MAX_UNCOMPACTED_BYTES: u64 = 4 * CACHE_BYTES as u64;
 
 /// Opens or creates the log in `dir`.
 pub(crate) fn open(
@@ -113,6 +115,12 @@ fn open_for_node(
     }
     remove_journal(&journal_file).map_err(|e| io_error(&journal_file, e))?;
 
+    // Offline tools change no more than they must.
+    if node_id.is_some() && needs_compaction(&recovered, disk.size()) {
+        tracing::info!(bytes = disk.size(), "compacting the log");
+        disk.compact().map_err(|e| io_error(&file, e))?;
+    }
+
     // This overwrites the guard, so it comes after every check: the evidence of lost commits must survive a rejected
     // start.
     let guard = GuardFile::open(&guard_file, recovered.tail).map_err(|e| io_error(&guard_file, e))?;
@@ -123,6 +131,13 @@ fn open_for_node(
 
 fn recover(disk: &RedbDisk, file: &Path) -> Result<RecoveredLog, OpenError> {
     disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(file, corruption.0))
+}
+
+/// Only a short log is compacted, which bounds the delay of the start.
+pub(super) fn needs_compaction(recovered: &RecoveredLog, file_bytes: u64) -> bool {
+    let start = recovered.purged.map_or(0, |id| id.index + 1);
+    let end = recovered.tail.last.map_or(0, |id| id.index + 1);
+    file_bytes > MAX_UNCOMPACTED_BYTES && start + recovered.recent.len() as u64 == end
 }
 
 /// Returns what the journal adds to a database that ends at `tail`.

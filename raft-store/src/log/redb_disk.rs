@@ -111,6 +111,13 @@ impl RedbDisk {
         Arc::clone(&self.waits_for_space)
     }
 
+    /// Returns the free pages to the file system. This uses transactions, so a crash loses nothing.
+    pub(super) fn compact(&self) -> io::Result<()> {
+        let mut slot = write_lock(&self.database);
+        let database = slot.as_mut().ok_or_else(super::closed_error)?;
+        database.compact().map(drop).map_err(io::Error::other)
+    }
+
     /// Runs `f` on the database and converts a panic into an error.
     fn run<T>(&self, f: impl FnOnce(&Database) -> Result<T, redb::Error>) -> io::Result<T> {
         let slot = read_lock(&self.database);

@@ -101,6 +101,30 @@ async fn the_log_state_survives_a_restart() {
     assert_eq!(state.last_log_id, Some(log_id(2, 1, 39)));
 }
 
+#[tokio::test]
+async fn a_large_file_with_a_short_log_is_compacted_without_loss() {
+    use crate::log::open::needs_compaction;
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open_at(dir.path()).unwrap();
+    log.blocking_append((0..5000).map(|i| entry(1, i))).await.unwrap();
+    log.purge(log_id(1, 1, 4899)).await.unwrap();
+    let entries = read_all(&mut log).await;
+    log.close().await;
+
+    let disk = redb_disk::RedbDisk::open(&dir.path().join(LOG_FILE)).unwrap();
+    let file_bytes = disk.size();
+    let recovered = disk.recover(CACHE_BYTES).unwrap();
+    assert!(needs_compaction(&recovered, 544 << 20));
+    assert!(!needs_compaction(&recovered, 128 << 20));
+    assert!(!needs_compaction(&disk.recover(1000).unwrap(), 544 << 20));
+
+    disk.compact().unwrap();
+    assert!(disk.size() < file_bytes);
+    disk.close();
+    assert_eq!(read_all(&mut open_at(dir.path()).unwrap()).await, entries);
+}
+
 /// A crash between installing a leader's snapshot and truncating the conflicting entries leaves this state.
 #[tokio::test]
 async fn entries_that_conflict_with_the_snapshot_are_removed() {
