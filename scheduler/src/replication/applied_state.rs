@@ -287,7 +287,8 @@ pub(crate) struct ChangeBatch {
 }
 
 impl ChangeFeed {
-    /// A paused feed discards keys. It still wakes its consumer, so that it lets go of old registries.
+    /// A paused feed discards keys. It still wakes its consumer, so that it lets go of old registries, except for
+    /// register writes, which streams make all the time.
     pub(crate) fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::SeqCst);
     }
@@ -295,7 +296,11 @@ impl ChangeFeed {
     /// Adds keys that are not already queued.
     pub(crate) fn extend(&self, changes: impl IntoIterator<Item = Change>) {
         if self.paused.load(Ordering::SeqCst) {
-            return self.ready.notify_one();
+            let mut changes = changes.into_iter().peekable();
+            if changes.peek().is_none() || changes.any(|change| !matches!(change, Change::Register { .. })) {
+                self.ready.notify_one();
+            }
+            return;
         }
 
         let mut any = false;
@@ -342,6 +347,8 @@ impl ChangeFeed {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     fn published(applied_index: u64) -> PublishedRegistry {
@@ -410,6 +417,22 @@ mod tests {
         applied_state.begin_session("new");
         applied_state.notify_changes([Change::Leadership]);
         assert_eq!(feed.take(9).keys, [Change::Leadership]);
+    }
+
+    #[test]
+    fn register_writes_wake_no_consumer_of_a_paused_feed() {
+        let register = Change::Register { scope: "job".to_owned(), key: "stream".to_owned() };
+        for (is_paused, changes, wakes) in [
+            (true, vec![register.clone()], false),
+            (true, vec![register.clone(), Change::Cluster], true),
+            (true, Vec::new(), true),
+            (false, vec![register], true),
+        ] {
+            let feed = ChangeFeed::default();
+            feed.set_paused(is_paused);
+            feed.extend(changes);
+            assert_eq!(feed.ready().now_or_never().is_some(), wakes);
+        }
     }
 
     #[test]

@@ -176,13 +176,15 @@ impl EventLoop {
         let parts = &mut self.parts;
         let has_capacity = parts.runner.proposals_in_flight() < parts.proposals_in_flight;
         let timer = sleep_until_opt(self.session.as_ref().map(|session| session.clock.deadline()));
-        let follow_timer = sleep_until_opt(if self.session.is_none() { self.follow_at } else { None });
+        let follow_at = if self.session.is_none() { self.follow_at } else { None };
+        let follow_timer = sleep_until_opt(follow_at);
 
         tokio::select! {
             biased;
             () = parts.stop.cancelled() => WakeReason::Stop,
             Ok(()) = leadership.changed() => WakeReason::Leadership,
-            () = parts.applied_state.on_apply() => WakeReason::Applied,
+            // A standby whose timer is set will see further entries anyway.
+            () = parts.applied_state.on_apply(), if follow_at.is_none() => WakeReason::Applied,
             failed = parts.runner.next_failure(parts.proposals_in_flight) => failed.map_or(WakeReason::Capacity, WakeReason::Failed),
             Some(connection) = parts.closed.recv() => WakeReason::Closed(connection),
             // Messages left over from the previous iteration.
