@@ -113,12 +113,6 @@ impl PeerServer {
 
     /// Builds the router.
     pub(crate) fn router(self) -> Router {
-        let level = HeaderValue::from(self.shared.cluster.levels().own());
-        let add_level_header = move |mut response: Response| {
-            response.headers_mut().insert(header::LEVEL, level.clone());
-            std::future::ready(response)
-        };
-
         Router::new()
             .route(path::APPEND, post(append))
             .route(path::VOTE, post(vote))
@@ -136,8 +130,7 @@ impl PeerServer {
             .fallback(async || {
                 (StatusCode::NOT_FOUND, "this is a master's peer port; clients and agents need its API port")
             })
-            .layer(axum::middleware::map_response(add_level_header))
-            .layer(axum::middleware::map_response_with_state(self.clone(), add_directory_headers))
+            .layer(axum::middleware::map_response_with_state(self.clone(), add_replica_headers))
             .with_state(self)
     }
 
@@ -271,8 +264,9 @@ pub(super) fn unavailable(e: impl std::fmt::Display) -> ErrorResponse {
     ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, e)
 }
 
-/// Adds this replica's incarnation to a response, and its serials to a successful one.
-async fn add_directory_headers(State(server): State<PeerServer>, mut response: Response) -> Response {
+/// Adds this replica's feature level and incarnation to a response, and its serials to a successful one.
+async fn add_replica_headers(State(server): State<PeerServer>, mut response: Response) -> Response {
+    response.headers_mut().insert(header::LEVEL, HeaderValue::from(server.shared.cluster.levels().own()));
     if let Ok(value) = HeaderValue::from_str(&server.shared.view.incarnation().to_string()) {
         response.headers_mut().insert(header::INCARNATION, value);
     }

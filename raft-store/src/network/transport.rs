@@ -119,9 +119,9 @@ impl Transport for HttpTransport {
                 RequestBody::Streamed(chunks) => request.body(reqwest::Body::wrap_stream(chunks)),
             };
 
-            let response = dialer.send(request).await.map_err(|e| to_transport_error(&e))?;
+            let mut response = dialer.send(request).await.map_err(|e| to_transport_error(&e))?;
             let status = response.status();
-            let headers = response.headers().clone();
+            let headers = std::mem::take(response.headers_mut());
             let mut buffered = Response::new(response.bytes().await.map_err(|e| to_transport_error(&e))?);
             *buffered.status_mut() = status;
             *buffered.headers_mut() = headers;
