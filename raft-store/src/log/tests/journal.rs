@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tepui_testkit::scale;
 
 use super::crash::{CrashingDisk, LogModel, WriteLoss, recover_model};
-use super::{assert_rejected, entry, is_intact_or_rejected, open_at, vote};
+use super::{assert_rejected, entry, is_intact_or_rejected, open_at, read_all, vote};
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::history::boundaries::TermBoundaries;
 use crate::history::serials::SerialVector;
@@ -129,6 +129,37 @@ async fn a_journal_that_has_wrapped_around_is_replayed() {
     assert!(!opens_without_journal(killed.path()));
     assert!(is_intact_or_rejected(killed.path(), entries, "after a kill").await);
     assert!(opens_without_journal(killed.path()));
+}
+
+#[tokio::test]
+async fn a_read_spans_the_database_the_journal_and_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(dir.path(), 3).await.close().await;
+    let mut log = open_at(dir.path()).unwrap();
+    log.allow_journal();
+    log.blocking_append((3..9).map(|index| entry(1, index))).await.unwrap();
+
+    log.save_committed(Some(log_id(1, 1, 5))).await.unwrap();
+    log.memory().trim(0);
+    log.memory().trim(0);
+    assert_eq!(log.memory().first_cached(), 6);
+
+    assert_eq!(read_all(&mut log).await, Vec::from_iter((0..9).map(|index| entry(1, index))));
+}
+
+/// A close does not sync the removal, so a power cut can undo it.
+#[tokio::test]
+async fn a_removed_journal_that_reappears_restores_no_truncated_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(JOURNAL_FILE);
+    let mut log = write_log(dir.path(), 3).await;
+    let journal = fs::read(&path).unwrap();
+    log.truncate_after(Some(log_id(1, 1, 0))).await.unwrap();
+    log.close().await;
+
+    fs::write(&path, journal).unwrap();
+    assert_eq!(read_all(&mut open_at(dir.path()).unwrap()).await, [entry(1, 0)]);
+    assert!(!path.exists());
 }
 
 #[tokio::test]

@@ -9,26 +9,6 @@ use tepui_tests::harness::{self, TestFramework, WAIT_TIMEOUT, task};
 use crate::TEPUI;
 use crate::masters::membership::wait_for_voters;
 
-/// Returns the largest file under a directory whose path contains `pattern`.
-fn largest_file(dir: &Path, pattern: &str) -> Option<PathBuf> {
-    let mut largest: Option<(u64, PathBuf)> = None;
-    let mut pending = vec![dir.to_path_buf()];
-    while let Some(dir) = pending.pop() {
-        for entry in fs::read_dir(dir).ok()?.filter_map(Result::ok) {
-            let path = entry.path();
-            let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.is_dir() {
-                pending.push(path);
-            } else if path.to_string_lossy().contains(pattern)
-                && largest.as_ref().is_none_or(|(length, _)| *length < metadata.len())
-            {
-                largest = Some((metadata.len(), path));
-            }
-        }
-    }
-    largest.map(|(_, path)| path)
-}
-
 /// Returns the snapshot that a master loads at startup. Names sort by log index.
 fn latest_snapshot(dir: &Path) -> Option<PathBuf> {
     let paths =
@@ -83,7 +63,7 @@ async fn check_rejoin(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_with_a_truncated_log_rejoins() -> anyhow::Result<()> {
-    let find_log = |dir: &Path| largest_file(dir, "log");
+    let find_log = |dir: &Path| Some(dir.join("raft/log.redb"));
     check_rejoin(find_log, |path| {
         let file = fs::OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
