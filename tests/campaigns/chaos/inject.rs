@@ -296,7 +296,7 @@ impl Campaign {
     async fn corrupt_and_restore(&mut self, master: usize) -> anyhow::Result<()> {
         let dir = self.cluster.master_dir(master).to_path_buf();
         let files = host_faults::snapshot_dir(&dir)?;
-        let name = host_faults::truncate_largest(&files, "log")?;
+        let name = host_faults::truncate_largest(&files, "log.redb")?;
         // A master that knows its peers would rejoin under a new ID instead.
         std::fs::remove_file(dir.join("members.json"))?;
         self.cluster.start_master(master)?;
