@@ -9,6 +9,7 @@
 //! | `POST /api/v1` | the agent operator API |
 //! | `POST /api/v1/executor` | the executor API |
 //! | `/tepui/v1/doctor` | checks of this host and its links |
+//! | `/tepui/v1/health/ready` | whether the agent is registered |
 //! | `/tepui/v1/sandbox` | a byte range of a task's file |
 //! | `/tepui/v1/volumes` | export and import of persistent volumes |
 //!
@@ -41,6 +42,7 @@ use axum::extract::{Request, State};
 use axum::http::header::ACCEPT_ENCODING;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use tepui_agent_core::Agent;
 use tepui_http::{HttpError, gzip, response};
 use tepui_proto::origin::Origin;
 use tepui_proto::plain;
@@ -188,6 +190,7 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
 
     match route {
         Route::Health | Route::Version => Err(error::stopping()),
+        Route::Ready => report_readiness(app).await,
         Route::Operator => Box::pin(api::operator::handle(app, &caller, request)).await,
         Route::Executor => Box::pin(api::executor::handle(app, request, caller.executor)).await,
         Route::State => legacy::state(app, &caller, &query).await,
@@ -219,6 +222,14 @@ fn report_health(headers: &HeaderMap) -> Response {
         response.headers_mut().insert(PADDING_HEADER, padding.clone());
     }
     response
+}
+
+async fn report_readiness(app: &AppState) -> Result<Response, HttpError> {
+    if app.handle.query(Agent::is_registered).await.ok_or_else(error::stopping)? {
+        Ok(response::empty(StatusCode::OK))
+    } else {
+        Err(HttpError::unavailable("the agent is not registered with a master"))
+    }
 }
 
 /// Returns a JSON response, or JSONP if the query names a callback.

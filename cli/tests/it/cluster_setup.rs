@@ -71,6 +71,8 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
     let refused = worker.set_up(&format!("{join_master} --master-only")).await?.ensure_failure()?;
     assert!(refused.stderr.contains("has been used"), "{refused}");
     worker.set_up(join_agent).await?.ensure_success()?;
+    let agents = first.run("agents").await?.ensure_success()?;
+    assert_eq!(agents.split_whitespace().filter(|word| *word == "registered").count(), 2, "{agents}");
 
     for (host, line) in [(first, "cluster init --master-only"), (second, join_master), (worker, join_agent)] {
         let repeated = host.set_up(line).await?.ensure_exit_code(0)?;

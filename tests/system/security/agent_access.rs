@@ -208,8 +208,9 @@ async fn users_and_executors_reach_only_their_own_containers_and_sandboxes() -> 
     assert!(!environment.contains("HOST_PASSWORD"));
 
     let anonymous = Client::new(&test, "");
+    let open_paths = ["/health", "/version", "/help", "/tepui/v1/health/ready"];
     for path in tepui_agent::route_paths() {
-        let status = if ["/health", "/version", "/help"].contains(&path) { 200 } else { 401 };
+        let status = if open_paths.contains(&path) { 200 } else { 401 };
         anonymous.get(status, path).await?;
         Client::with_token(&test, "wrong").get(status, path).await?;
     }

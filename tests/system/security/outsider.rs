@@ -25,7 +25,7 @@ const MASTER_PLAIN: &str =
     "/health /version /tepui/v1/security/policy /tepui/v1/health/leader /tepui/v1/health/ready";
 const MASTER_TLS: &str = "/help /redirect /tepui/v1/masters / /tepui/assets/app.css /tepui/assets/app.js \
     /tepui/assets/modules /tepui/v1/auth/session /tepui/v1/openapi.json /tepui/v1/schemas";
-const AGENT: &str = "/health /version /help";
+const AGENT: &str = "/health /version /help /tepui/v1/health/ready";
 /// Routes whose credentials are in the request's body. They can reject a method or a body first.
 const ENROLLMENT: [&str; 3] =
     ["/tepui/v1/security/join", "/tepui/v1/security/renew", "/tepui/v1/security/admin"];

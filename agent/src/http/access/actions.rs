@@ -47,7 +47,7 @@ pub(crate) fn check(action: &str) -> AccessCheck {
 
 pub(super) fn route_access(route: Route) -> RouteAccess {
     match route {
-        Route::Health | Route::Version | Route::Help => RouteAccess::Open,
+        Route::Health | Route::Ready | Route::Version | Route::Help => RouteAccess::Open,
         Route::Executor => RouteAccess::Executor,
         Route::Operator => RouteAccess::PerCall,
         Route::State
@@ -175,7 +175,10 @@ mod tests {
     fn every_route_has_an_action_or_is_a_listed_exception() {
         let mut paths = route::route_paths();
         paths.retain(|path| route_access(route::find(path).unwrap()).to_checks().is_empty());
-        assert_eq!(paths, ["/api/v1", "/api/v1/executor", "/health", "/help", "/version"]);
+        assert_eq!(
+            paths,
+            ["/api/v1", "/api/v1/executor", "/health", "/help", "/tepui/v1/health/ready", "/version"]
+        );
     }
 
     #[test]

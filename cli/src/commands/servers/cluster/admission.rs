@@ -91,6 +91,14 @@ pub(super) async fn is_agent_admitted(plan: &HostPlan, address: &str) -> anyhow:
     }
 }
 
+/// The leader can refuse an agent that has a certificate, and only the agent can be asked without a user's token.
+pub(super) async fn is_agent_registered(plan: &HostPlan) -> anyhow::Result<bool> {
+    let builder =
+        client_builder(ProxyPolicy::Direct, TlsPolicy::TrustNone, TimeoutPolicy::Total(REQUEST_TIMEOUT));
+    let url = format!("http://{}/tepui/v1/health/ready", plan.address(ServerKind::Agent));
+    Ok(builder.build()?.get(url).send().await?.status() == StatusCode::OK)
+}
+
 async fn probe(tls: &Tls, address: &str) -> anyhow::Result<()> {
     build_client(tls)?.get(format!("https://{address}{POLICY_PATH}")).send().await?.error_for_status()?;
     Ok(())

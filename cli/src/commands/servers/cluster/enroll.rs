@@ -11,7 +11,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::{ClientContext, ClientFile};
 use tepui_tls::JoinToken;
 
-use super::admission::{has_keys, is_agent_admitted};
+use super::admission::{has_keys, is_agent_admitted, is_agent_registered};
 use super::install::remove_if_present;
 use super::invite::create_token;
 use super::plan::{HostPlan, ServerKind};
@@ -90,6 +90,7 @@ pub(super) async fn start_agent(plan: &HostPlan, master: &str, token: &JoinToken
 async fn check_agent(plan: &HostPlan, master: &str) -> anyhow::Result<()> {
     ensure!(is_listening(plan, ServerKind::Agent), "it does not listen");
     ensure!(is_agent_admitted(plan, master).await?, "it has no valid certificate");
+    ensure!(is_agent_registered(plan).await?, "it is not registered with the leader");
     Ok(())
 }
 
