@@ -89,5 +89,10 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
     let status: serde_json::Value = serde_json::from_str(&status)?;
     assert_eq!(status["mode"], "strict");
     assert_eq!(status["hosts"].as_array().map(Vec::len), Some(2), "{status}");
+
+    let removal = third.run("raft remove 1 --timeout 30secs").await?.ensure_exit_code(0)?;
+    assert!(removal.stderr.contains("revoked the administrator's token"), "{removal}");
+    let tokens = second.run("token list").await?.ensure_success()?;
+    assert_eq!(tokens.lines().filter(|line| line.contains("admin")).count(), 2, "{tokens}");
     Ok(())
 }

@@ -82,7 +82,7 @@ pub fn enable(
     key: SealingKey,
     timeout: Duration,
 ) -> BoxFuture<'static, Result<ClientAccess, SecurityError>> {
-    Box::pin(async move { create_admin(None, &masters, &key, timeout).await })
+    Box::pin(async move { create_admin(None, &masters, &key, tepui_tls::random_id(), timeout).await })
 }
 
 /// Creates a token for the administrator, with the keys of the master that runs in `work_dir`.
@@ -90,6 +90,17 @@ pub fn enable(
 /// # Errors
 /// If the directory cannot be read or the cluster has no leader.
 pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, SecurityError>> {
+    recover_admin_with_id(work_dir, tepui_tls::random_id())
+}
+
+/// Like [`recover_admin`], with an unused token ID of 12 hexadecimal digits.
+///
+/// # Errors
+/// See [`recover_admin`].
+pub fn recover_admin_with_id(
+    work_dir: &Path,
+    id: String,
+) -> BoxFuture<'_, Result<ClientAccess, SecurityError>> {
     Box::pin(async move {
         let cached = CachedState::read(work_dir)?
             .ok_or(SecurityError::Usage("--work-dir is not the directory of a master of a secure cluster"))?;
@@ -100,7 +111,7 @@ pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, Secu
         let endpoint = std::fs::read(work_dir.join("endpoint.json")).unwrap_or_default();
         let endpoint: MasterEndpoint = serde_json::from_slice(&endpoint)
             .or(Err(SecurityError::Usage("start the master of --work-dir first")))?;
-        create_admin(Some(&tls), &[endpoint.api], &signer.sealing_key, ADMIN_TIMEOUT).await
+        create_admin(Some(&tls), &[endpoint.api], &signer.sealing_key, id, ADMIN_TIMEOUT).await
     })
 }
 
@@ -109,9 +120,10 @@ async fn create_admin(
     tls: Option<&Tls>,
     masters: &[String],
     key: &SealingKey,
+    id: String,
     timeout: Duration,
 ) -> Result<ClientAccess, SecurityError> {
-    let mut token = JoinToken::generate([0; 32]);
+    let mut token = JoinToken { id, ..JoinToken::generate([0; 32]) };
     let request =
         key.seal(ADMIN_REQUEST_CONTEXT, &[&token.secret_digest()[..], token.id.as_bytes()].concat());
 

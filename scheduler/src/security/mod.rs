@@ -37,7 +37,7 @@ use tepui_tls::{CertificateInfo, Mode, SealingKey, Tls, TlsError, unix_now};
 use tokio::sync::watch;
 
 pub(crate) use self::client::join as join_with_token;
-pub use self::client::{enable, recover_admin};
+pub use self::client::{enable, recover_admin, recover_admin_with_id};
 pub use self::key_ring::KeyRing;
 use self::state::{CachedState, Signer};
 use crate::config::Config;

@@ -17,6 +17,7 @@ use tepui_sdk::transport::Request;
 use tepui_sdk::{ClientConfig, ClientContext, ClientFile, ContextSelector};
 use tepui_tls::JoinToken;
 
+use super::host_token;
 use crate::api;
 use crate::output::{self, Format, Table};
 
@@ -209,12 +210,18 @@ fn insert(path: &Path, name: &str, context: &ClientContext, may_replace: bool) -
     Ok(())
 }
 
-/// Adds a context to the user's client file under a free name, unless its token is there.
-pub(crate) fn add_admin_context(context: &ClientContext) -> anyhow::Result<()> {
+/// Adds the context of a master's host to the user's client file. It replaces that of an earlier join.
+pub(crate) fn add_admin_context(context: &ClientContext, master: &str) -> anyhow::Result<()> {
     let path = ContextSelector::default().path()?;
     let known = read(&path)?.contexts;
     if known.values().any(|other| other.token == context.token) {
         return Ok(());
+    }
+
+    for (name, other) in &known {
+        if other.ca_cert == context.ca_cert && host_token::belongs_to(&other.token, master) {
+            return insert(&path, name, context, true);
+        }
     }
 
     let mut name = "admin".to_owned();

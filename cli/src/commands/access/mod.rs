@@ -3,6 +3,7 @@
 pub mod auth;
 pub mod ca;
 pub mod context;
+pub(crate) mod host_token;
 pub mod secret;
 pub mod security;
 pub mod token;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::status::query_all;
 use crate::args::ClientArgs;
+use crate::commands::access::host_token;
 use crate::exit::NoLeader;
 use crate::output;
 
@@ -175,9 +176,12 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
 
     let mut last_reason = String::new();
     let mut tried = false;
+    let mut address = None;
     loop {
         let status = wait_for_leader(&client, &args.client).await?;
-        let member = status.members.iter().any(|member| member.node_id() == args.node);
+        let found = status.members.iter().find(|member| member.node_id() == args.node);
+        address = found.map(|member| member.api_addr().to_owned()).or(address);
+        let member = found.is_some();
         if tried && !member {
             // An earlier attempt with an unknown outcome succeeded.
             break;
@@ -210,6 +214,13 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
                 return Err(error).with_context(|| format!("remove master {}", args.node));
             }
         }
+    }
+
+    let config = args.client.config()?;
+    if let Some((address, token)) = address.zip(config.token())
+        && let Err(error) = host_token::revoke_all(&client, token, &address).await
+    {
+        output::print_status(&host_token::describe_failure(&address, &error));
     }
 
     output::print(args.client.output, &ChangeResult::new(args.node), || {

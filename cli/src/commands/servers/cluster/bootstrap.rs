@@ -1,17 +1,17 @@
 //! Bootstrap: creates the cluster with a master inside this process, so that no service ever has `--bootstrap`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use tepui_scheduler::security::messages::{TOKENS_PATH, TokenInfo};
 use tepui_scheduler::{Config, Server};
-use tepui_sdk::ClientFile;
 use tepui_std_ext::fs::AtomicWrite;
 
 use super::checks::ensure_empty;
-use super::enroll::{connect, retry};
+use super::enroll::{connect, read_admin_file, retry, write_admin_file};
 use super::install::remove_if_present;
 use super::plan::{HostPlan, ServerKind, read_or_empty};
+use crate::commands::access::host_token;
 use crate::{api, output};
 
 /// This file marks the data of an unfinished bootstrap, and holds the addresses that the Raft log may have recorded.
@@ -64,24 +64,30 @@ pub(super) async fn create_cluster(plan: &HostPlan) -> anyhow::Result<()> {
     config.origin = crate::build_info::BuildInfo::current().origin();
     config.bootstrap = true;
     config.security.secure = true;
-    let admin_file = config.admin_file();
 
     output::print_status(&format!("creating a cluster on {}", plan.ip));
     let server = Server::start(config).await.context("create the cluster")?;
     let mut result = Ok(());
     let committed = async {
-        result = retry(plan.flags.timeout, &|| Box::pin(check_committed(plan, &admin_file))).await;
+        result = retry(plan.flags.timeout, &|| Box::pin(replace_admin_token(plan))).await;
     };
 
     Box::pin(server.run_until(committed)).await.context("create the cluster")?;
     result.context("create the cluster")
 }
 
-/// The administrator's token is committed together with the CA.
-async fn check_committed(plan: &HostPlan, admin_file: &Path) -> anyhow::Result<()> {
-    let client = connect(plan, ClientFile::read(admin_file)?.context(None)?)?;
-    let tokens: Vec<TokenInfo> = api::read(&client, TOKENS_PATH).await?;
-    ensure!(!tokens.is_empty(), "the administrator is not committed");
+/// Replaces the master's first token with one that is revoked when the master is removed.
+async fn replace_admin_token(plan: &HostPlan) -> anyhow::Result<()> {
+    // The first token is committed together with the CA.
+    let client = connect(plan, &read_admin_file(plan)?)?;
+    let earlier: Vec<TokenInfo> = api::read(&client, TOKENS_PATH).await?;
+    ensure!(!earlier.is_empty(), "the administrator is not committed");
+
+    write_admin_file(plan).await?;
+    let client = connect(plan, &read_admin_file(plan)?)?;
+    for token in earlier {
+        host_token::revoke(&client, &token.id).await?;
+    }
     Ok(())
 }
 

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use futures::future::LocalBoxFuture;
-use tepui_scheduler::security::messages::{REVOKE_PATH, Revocation};
-use tepui_scheduler::security::recover_admin;
+use tepui_scheduler::security::recover_admin_with_id;
 use tepui_sdk::operator::Client;
 use tepui_sdk::{ClientContext, ClientFile};
 use tepui_tls::JoinToken;
@@ -17,8 +16,9 @@ use super::invite::create_token;
 use super::plan::{HostPlan, ServerKind};
 use super::service::{Service, is_listening};
 use crate::commands::access::context::add_admin_context;
+use crate::commands::access::host_token;
+use crate::output;
 use crate::signals::ShutdownSignals;
-use crate::{api, output};
 
 /// It is shorter than the units' delay before a restart, so that no exit is missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,10 +34,10 @@ pub(super) async fn start_master(
 ) -> anyhow::Result<ClientContext> {
     let admin = start(plan, ServerKind::Master, token, &|| Box::pin(check_master(plan))).await?;
 
-    if let Err(error) = add_admin_context(&admin) {
+    if let Err(error) = add_admin_context(&admin, &plan.address(ServerKind::Master).to_string()) {
         output::print_status(&format!(
-            "warning: added no context ({error:#}); use TEPUI_CLIENT_FILE={}/admin.toml",
-            plan.work_dir(ServerKind::Master).display()
+            "warning: added no context ({error:#}); use TEPUI_CLIENT_FILE={}",
+            plan.admin_file().display()
         ));
     }
     Ok(admin)
@@ -46,23 +46,38 @@ pub(super) async fn start_master(
 async fn check_master(plan: &HostPlan) -> anyhow::Result<ClientContext> {
     ensure!(has_keys(plan, ServerKind::Master), "it has not received the cluster's keys");
 
-    // A master holds the CA's key, so this token gives its host no further rights.
-    let dir = plan.work_dir(ServerKind::Master);
-    let admin_file = dir.join("admin.toml");
+    let admin_file = plan.admin_file();
     if !admin_file.exists() {
-        recover_admin(&dir).await?.write(&admin_file)?;
+        write_admin_file(plan).await?;
     }
-    let admin = ClientFile::read(&admin_file)?.context(None)?.clone();
+    let admin = read_admin_file(plan)?;
 
     let address = plan.address(ServerKind::Master).to_string();
     let raft = connect(plan, &admin)?.get_raft(&address).await;
-    let raft = raft.with_context(|| format!("read its status with the token of {}", admin_file.display()))?;
+    let raft = raft.with_context(|| {
+        format!(
+            "read its status with {}; delete that file if its token or CA is outdated",
+            admin_file.display()
+        )
+    })?;
     ensure!(
         raft.members.iter().any(|member| member.node_id == raft.node_id && member.voter()),
         "it does not vote yet; the other masters must reach {address} and port {}",
         plan.peer_port
     );
     Ok(admin)
+}
+
+/// A master holds the CA's key, so this token gives its host no further rights.
+pub(super) async fn write_admin_file(plan: &HostPlan) -> anyhow::Result<()> {
+    let dir = plan.work_dir(ServerKind::Master);
+    let id = host_token::generate_id(&plan.address(ServerKind::Master).to_string());
+    recover_admin_with_id(&dir, id).await?.write(&plan.admin_file())?;
+    Ok(())
+}
+
+pub(super) fn read_admin_file(plan: &HostPlan) -> anyhow::Result<ClientContext> {
+    Ok(ClientFile::read(&plan.admin_file())?.context(None)?.clone())
 }
 
 /// Starts the agent of a master's host, if it has one, with a token for it alone.
@@ -76,8 +91,7 @@ pub(super) async fn start_own_agent(plan: &HostPlan, admin: &ClientContext) -> a
     let token = JoinToken::parse(&access.token)?;
     let result = start_agent(plan, &plan.address(ServerKind::Master).to_string(), &token).await;
 
-    let revocation = serde_json::to_vec(&Revocation::Token(token.id))?;
-    if let Err(error) = api::post_once(&client, REVOKE_PATH, revocation.into()).await {
+    if let Err(error) = host_token::revoke(&client, &token.id).await {
         output::print_status(&format!("warning: the agent's token stays listed until it expires: {error:#}"));
     }
     result

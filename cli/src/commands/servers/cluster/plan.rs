@@ -133,6 +133,10 @@ impl HostPlan {
         self.work_dir(kind).join("security/state.json")
     }
 
+    pub(super) fn admin_file(&self) -> PathBuf {
+        self.work_dir(ServerKind::Master).join("admin.toml")
+    }
+
     pub(super) fn address(&self, kind: ServerKind) -> SocketAddr {
         match kind {
             ServerKind::Master => SocketAddr::new(self.ip, self.master_port),
