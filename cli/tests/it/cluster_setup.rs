@@ -70,6 +70,7 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
     third.set_up(&format!("{join_master} --master-only")).await?.ensure_success()?;
     let refused = worker.set_up(&format!("{join_master} --master-only")).await?.ensure_failure()?;
     assert!(refused.stderr.contains("has been used"), "{refused}");
+    assert_eq!(worker.path().read_dir()?.count(), 0);
     worker.set_up(join_agent).await?.ensure_success()?;
     let agents = first.run("agents").await?.ensure_success()?;
     assert_eq!(agents.split_whitespace().filter(|word| *word == "registered").count(), 2, "{agents}");

@@ -105,7 +105,13 @@ pub(crate) async fn join(
     let kind = if request.master { TokenKind::Master } else { TokenKind::Agent };
 
     // Before the queue for changes, so that strangers cannot fill it.
-    find_token(&node.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?;
+    let is_spent =
+        find_token(&node.applied_state.latest().registry.security, token.as_ref(), kind, unix_time_ms())?
+            .is_some_and(|record| record.uses_left == Some(0));
+    // A request without a key only checks the token. One with a key may repeat the last use.
+    if is_spent && request.public_key.is_empty() {
+        return Err(refuse_token("has been used", kind));
+    }
     if token.is_none() {
         check_secret(node.secret.as_ref(), headers)?;
     }

@@ -53,21 +53,24 @@ pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken
     let master = plan.servers.contains(&ServerKind::Master);
     let has_joined =
         if master { has_keys(plan, ServerKind::Master) } else { is_agent_admitted(plan, address).await? };
-    if has_joined {
+    // An interrupted join may have spent the token's last use, and repeats it with this key.
+    let kind = if master { ServerKind::Master } else { ServerKind::Agent };
+    if has_joined || plan.work_dir(kind).join("security/join.key").exists() {
         return Ok(());
     }
 
     // The leader checks the token first. It then rejects the missing key with 400, which spends no use.
     let request = JoinRequest { token: Some(token.encode()), master, ..JoinRequest::default() };
     let response = post(&tls, address, JOIN_PATH, &request).await?;
-    if response.status() == StatusCode::FORBIDDEN {
-        bail!(
+    match response.status() {
+        StatusCode::BAD_REQUEST => Ok(()),
+        StatusCode::FORBIDDEN => bail!(
             "{address} refuses the token: {}\n`tepui cluster invite` on a master's host prints new commands, with and \
              without --agent-only",
             response.text().await?.trim()
-        );
+        ),
+        status => bail!("{address} returned {status}; repeat the command when the cluster has a leader"),
     }
-    Ok(())
 }
 
 pub(super) async fn ensure_same_cluster(address: &str, ca_certs: &str) -> anyhow::Result<()> {

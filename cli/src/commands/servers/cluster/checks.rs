@@ -7,6 +7,7 @@ use anyhow::{Context, bail, ensure};
 use nix::unistd::Uid;
 use tepui_agent::FindingStatus;
 
+use super::admission::has_keys;
 use super::plan::{HostPlan, ServerKind, read_or_empty};
 use crate::output;
 
@@ -84,6 +85,25 @@ pub(super) fn find_missing_mount<'a>(dir: &Path, fstab: &'a str, mounts: &str) -
 fn list_mount_points(table: &str) -> impl Iterator<Item = &Path> {
     let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new)
+}
+
+/// Fails if a server that has joined lacks its keys. Joining again would hide its data behind a new identity.
+pub(super) fn check_data(plan: &HostPlan) -> anyhow::Result<()> {
+    for &kind in &plan.servers {
+        let record = plan.joined_file(kind);
+        let removal = match kind {
+            ServerKind::Master => "tepui raft remove",
+            ServerKind::Agent => "tepui agents gone",
+        };
+        ensure!(
+            !plan.is_configured(kind) || !record.exists() || has_keys(plan, kind),
+            "this host's {kind} has joined, but its keys are not in {}; mount the disk. If the data is lost, stop the \
+             {kind}, give it up with `{removal}`, delete {} and repeat the command",
+            plan.work_dir(kind).display(),
+            record.display()
+        );
+    }
+    Ok(())
 }
 
 fn check_ports(plan: &HostPlan) -> anyhow::Result<()> {

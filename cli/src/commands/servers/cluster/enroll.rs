@@ -128,6 +128,9 @@ async fn start<T>(
 
     let result = run_until_ready(plan, kind, check, &mut signals).await;
     remove_if_present(&token_file)?;
+    if token.is_some() && has_keys(plan, kind) {
+        tepui_tls::write_private(&plan.joined_file(kind), b"")?;
+    }
     result.with_context(|| format!("the {kind} is not ready; fix the cause and repeat the command"))
 }
 

@@ -126,6 +126,9 @@ impl<'a> Installation<'a> {
             create_master_user()?;
         }
         for &kind in &plan.servers {
+            if !plan.is_configured(kind) {
+                remove_if_present(&plan.joined_file(kind))?;
+            }
             match kind {
                 ServerKind::Master => tepui_tls::create_private_dir(&plan.work_dir(kind))?,
                 ServerKind::Agent => create_dir(&plan.work_dir(kind))?,

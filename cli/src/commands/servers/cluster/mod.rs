@@ -95,6 +95,7 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
     let plan = HostPlan::read(flags, None, flags.servers())?;
     checks::check_host(&plan)?;
     let needs_bootstrap = bootstrap::is_needed(&plan)?;
+    checks::check_data(&plan)?;
     let installation = install::Installation::prepare(&plan)?;
     if flags.dry_run {
         return output::print_text(&installation.describe());
@@ -127,6 +128,7 @@ async fn join(args: &JoinArgs) -> anyhow::Result<()> {
 
     let plan = HostPlan::read(&args.host, Some(&args.address), servers)?;
     checks::check_host(&plan)?;
+    checks::check_data(&plan)?;
     admission::check_join(&plan, &args.address, &token).await?;
     let installation = install::Installation::prepare(&plan)?;
     if args.host.dry_run {

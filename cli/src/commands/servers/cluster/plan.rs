@@ -129,6 +129,11 @@ impl HostPlan {
         self.flags.config_dir.join(format!("{kind}.token"))
     }
 
+    /// The file records, outside the data's disk, that a server has received its keys.
+    pub(super) fn joined_file(&self, kind: ServerKind) -> PathBuf {
+        self.flags.config_dir.join(format!("{kind}.joined"))
+    }
+
     pub(super) fn security_file(&self, kind: ServerKind) -> PathBuf {
         self.work_dir(kind).join("security/state.json")
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Parser;
 
-use super::checks::{find_missing_mount, resolve_links};
+use super::checks::{check_data, find_missing_mount, resolve_links};
 use super::flags::{HostFlags, parse_address, parse_dir};
 use super::plan::{HostPlan, ServerKind};
 use super::{bootstrap, units};
@@ -92,6 +92,21 @@ fn only_an_empty_host_or_an_interrupted_command_bootstraps() {
     assert!(bootstrap::is_needed(&new).unwrap());
     assert!(bootstrap::is_needed(&moved).is_err());
     assert!(!bootstrap::is_needed(&configured).unwrap());
+}
+
+#[test]
+fn a_server_that_has_lost_its_data_does_not_join_again() {
+    for kind in [ServerKind::Master, ServerKind::Agent] {
+        let dir = tempfile::tempdir().unwrap();
+        let flags = format!("--data-dir {0} --config-dir {0}", dir.path().display());
+        let new = plan(&flags, CONTACT, "").unwrap();
+        let configured = plan(&flags, CONTACT, &new.render_new_settings()).unwrap();
+        assert!(check_data(&configured).is_ok(), "the first join has failed");
+
+        fs::write(configured.joined_file(kind), "").unwrap();
+        assert!(check_data(&configured).unwrap_err().to_string().contains("mount the disk"));
+        assert!(check_data(&new).is_ok(), "the settings were removed");
+    }
 }
 
 #[test]
