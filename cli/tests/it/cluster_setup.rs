@@ -37,7 +37,8 @@ impl TestHost {
     }
 
     async fn set_up(&self, line: &str) -> anyhow::Result<CommandOutput> {
-        self.run(&format!("{line} {}", self.flags)).await
+        // The command has no shell.
+        self.run(&format!("{} {}", line.replace("<<<", "--token"), self.flags)).await
     }
 }
 

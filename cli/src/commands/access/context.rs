@@ -233,7 +233,7 @@ pub(crate) fn add_admin_context(context: &ClientContext, master: &str) -> anyhow
     insert(&path, &name, context, false)
 }
 
-fn read_token(path: Option<&Path>) -> anyhow::Result<String> {
+pub(crate) fn read_token(path: Option<&Path>) -> anyhow::Result<String> {
     use std::io::{BufRead, Read};
     const MAX_INPUT_BYTES: u64 = 4096;
 

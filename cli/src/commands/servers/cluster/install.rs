@@ -1,8 +1,8 @@
 //! Installation: the executable, the master's user, the directories, the units and the settings file.
 
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -116,7 +116,8 @@ impl<'a> Installation<'a> {
         let plan = self.plan;
         create_dir(&plan.flags.config_dir)?;
         let path = plan.flags.config_dir.join(".cluster.lock");
-        let lock = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+        let lock = File::options().create(true).append(true).mode(0o600).open(&path);
+        let lock = lock.with_context(|| format!("create {}", path.display()))?;
         ensure!(
             lock.try_lock().is_ok() && read_or_empty(&plan.settings_file())? == plan.stored_text,
             "another `tepui cluster` is changing this host; repeat the command when it has finished"
@@ -155,8 +156,7 @@ impl<'a> Installation<'a> {
 
         for (path, text) in &self.files {
             create_dir(parent_dir(path))?;
-            let written = AtomicWrite::new(&resolve_links(path)).write(text.as_bytes());
-            written.with_context(|| format!("write {}", path.display()))?;
+            replace_file(&resolve_links(path), text).with_context(|| format!("write {}", path.display()))?;
             output::print_status(&format!("wrote {}", path.display()));
         }
 
@@ -188,6 +188,18 @@ impl<'a> Installation<'a> {
 
 fn create_dir(path: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))
+}
+
+/// Keeps the owner and the mode of an existing file, which may hold secrets.
+pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    let Ok(found) = path.metadata() else { return AtomicWrite::new(path).write(text.as_bytes()) };
+
+    let fill = |file: &mut File| -> io::Result<()> {
+        fchown(&*file, Some(found.uid()), Some(found.gid()))?;
+        file.set_permissions(found.permissions())?;
+        file.write_all(text.as_bytes())
+    };
+    AtomicWrite::new(path).mode(0o600).write_with(fill).map(drop)
 }
 
 fn is_own_build(path: &Path) -> io::Result<bool> {

@@ -90,6 +90,7 @@ pub(super) async fn create_token(
 }
 
 impl Invitation {
+    /// The tokens go to standard input, because every user of a host can read arguments, and sudo logs them.
     pub(super) fn render(&self, raft_profile: Option<&str>) -> String {
         let Self { address, new_masters, agent_token, .. } = self;
         // A shell takes the brackets of an IPv6 address for a pattern.
@@ -102,10 +103,10 @@ impl Invitation {
                 "To add a master and an agent, run this as root on {new_masters} more of your hosts:\n"
             );
             let timers = raft_profile.map(|name| format!(" --raft-profile {name}")).unwrap_or_default();
-            text += &format!("{join}{timers} --token {token}\n");
+            text += &format!("{join}{timers} <<< {token}\n");
         }
         text += "To add only an agent, run this as root on any number of hosts:\n";
-        text += &format!("{join} --agent-only --token {agent_token}\n");
+        text += &format!("{join} --agent-only <<< {agent_token}\n");
 
         let ttl = DurationStyle::Compact.format_ms(self.ttl_ms);
         text + &format!(

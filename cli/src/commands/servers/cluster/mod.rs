@@ -25,6 +25,7 @@ use self::flags::{HostFlags, parse_address};
 use self::invite::InviteFlags;
 use self::plan::{HostPlan, ServerKind};
 use crate::args::ClientArgs;
+use crate::commands::access::context::read_token;
 use crate::output;
 
 /// Flags of `tepui cluster`.
@@ -60,16 +61,16 @@ enum ClusterCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  sudo tepui cluster join 10.0.0.1 --token tepui1.…
+  sudo tepui cluster join 10.0.0.1 <<< tepui1.…
   sudo tepui cluster join 10.0.0.1 --agent-only --token-file agent.token")]
 struct JoinArgs {
     /// API address of a master, as HOST or HOST:PORT.
     #[arg(value_parser = parse_address)]
     address: String,
     /// Token from `tepui cluster init` or `tepui cluster invite`. Other users of this host can see it.
-    #[arg(long, required_unless_present = "token_file")]
+    #[arg(long)]
     token: Option<String>,
-    /// File with the token.
+    /// File with the token [default: standard input].
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     /// Set up no master on this host.
@@ -120,9 +121,10 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
 }
 
 async fn join(args: &JoinArgs) -> anyhow::Result<()> {
-    let token = match &args.token_file {
-        Some(path) => JoinToken::read(path)?,
-        None => JoinToken::parse(args.token.as_deref().context("missing --token")?)?,
+    let token = match &args.token {
+        Some(text) => JoinToken::parse(text)?,
+        None => JoinToken::parse(&read_token(args.token_file.as_deref())?)
+            .context("read the token from standard input")?,
     };
     let servers = if args.agent_only { vec![ServerKind::Agent] } else { args.host.servers() };
 

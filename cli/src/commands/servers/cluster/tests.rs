@@ -1,6 +1,7 @@
 //! Tests of the plan, the units and the guards of `tepui cluster`.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::Parser;
@@ -8,7 +9,7 @@ use clap::Parser;
 use super::checks::{check_data, find_missing_mount, resolve_links};
 use super::flags::{HostFlags, parse_address, parse_dir};
 use super::plan::{HostPlan, ServerKind};
-use super::{bootstrap, units};
+use super::{bootstrap, install, units};
 
 const CONTACT: Option<&str> = Some("192.0.2.1:5050");
 
@@ -107,6 +108,18 @@ fn a_server_that_has_lost_its_data_does_not_join_again() {
         assert!(check_data(&configured).unwrap_err().to_string().contains("mount the disk"));
         assert!(check_data(&new).is_ok(), "the settings were removed");
     }
+}
+
+#[test]
+fn private_settings_stay_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("tepui.toml");
+    install::replace_file(&path, "old").unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+
+    install::replace_file(&path, "new").unwrap();
+    assert_eq!(fs::read_to_string(&path).unwrap(), "new");
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o640);
 }
 
 #[test]
