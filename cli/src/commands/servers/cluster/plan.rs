@@ -80,7 +80,7 @@ impl HostPlan {
             value.and_then(Value::as_str).map(str::to_owned)
         };
         let find_port =
-            |kind: ServerKind, key: &str| u16::try_from(find_value(&stored, kind, key)?.as_integer()?).ok();
+            |kind: ServerKind, key: &str| to_flag_text(find_value(&stored, kind, key)?).parse::<u16>().ok();
 
         let ip = match flags.ip.or_else(|| find_text("ip")?.parse().ok()) {
             Some(ip) => ip,
@@ -214,7 +214,8 @@ impl HostPlan {
             for (key, wanted) in self.build_settings(*kind) {
                 let found = find_value(&self.stored, *kind, &key);
                 ensure!(
-                    found == Some(&wanted) || CONTACT_KEYS.contains(&key.as_str()),
+                    found.map(to_flag_text) == Some(to_flag_text(&wanted))
+                        || CONTACT_KEYS.contains(&key.as_str()),
                     "{kind}.{key} is {}, not {wanted}; change the flags or the file",
                     found.map_or("unset".to_owned(), Value::to_string)
                 );
@@ -227,6 +228,11 @@ impl HostPlan {
 fn find_value<'a>(settings: &'a Table, kind: ServerKind, key: &str) -> Option<&'a Value> {
     let table = settings.get(&kind.to_string())?.as_table()?;
     table.get(key).or_else(|| table.get(&key.replace('_', "-")))
+}
+
+/// The servers read `5050` and `"5050"` alike.
+fn to_flag_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 pub(super) fn read_or_empty(path: &Path) -> anyhow::Result<String> {

@@ -31,7 +31,8 @@ fn a_repeated_command_takes_omitted_flags_from_the_settings() {
         let stored = first.render_new_settings() + "attributes = 'rack:a' # Added later.\n";
         assert!(!stored.contains("bootstrap"), "{stored}");
 
-        for stored in [format!("\u{feff}{}", stored.replace('\n', "\r\n")), stored] {
+        let quoted = stored.replace("port = 8", "port = '8'").replace("true", "'true'");
+        for stored in [quoted, format!("\u{feff}{}", stored.replace('\n', "\r\n")), stored] {
             let second = plan("", contact, &stored).unwrap();
             assert_eq!(second.address(ServerKind::Agent).to_string(), "[fd00::2]:8");
             assert_eq!(second.work_dir(ServerKind::Master), Path::new("/srv/data/master"));
