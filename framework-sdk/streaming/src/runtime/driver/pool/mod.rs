@@ -39,7 +39,7 @@ const INBOX_CAPACITY: usize = 1024;
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// An executor that has missed this many pings gets no slot that another can take.
 const AVOIDED_AFTER_PINGS: u32 = 2;
-/// The response to an overdue ping notifies nobody, so a wait for it polls.
+/// The response to an overdue ping wakes no task, so a wait for it polls.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not

@@ -82,7 +82,7 @@ impl Rolling {
 }
 
 impl Job {
-    /// Returns whether the job's batches cost requests to S3 without showing a row, at a pace that nobody has chosen.
+    /// Returns whether the job's batches cost requests to S3 without showing a row, at the default pace.
     pub(crate) fn saves_requests(&self) -> bool {
         self.sink.rolling.is_some()
             && self.sink.bucket.is_some()
@@ -103,8 +103,9 @@ impl Job {
     /// Returns [`Self::find_longest_gap`] under the current rules, if it exceeds the batch interval.
     pub(crate) fn find_spaced_gap(&self) -> Option<Duration> {
         // A local file may be rotated away during a gap, and received records would wait on the agents' disks.
-        let can_input_wait =
-            self.source.kafka().is_some() || self.source.directory().is_some_and(|dir| dir.bucket.is_some());
+        let has_local_files = self.source.directory().is_some_and(|dir| dir.bucket.is_none());
+        let can_input_wait = self.source.properties().is_external && !has_local_files;
+
         // The times of the batches decide which records are late, and when state expires.
         if !self.saves_requests() || !can_input_wait || self.has_timed_state() {
             return None;
