@@ -94,7 +94,6 @@ async fn transfer_to_dead_successor(timeout: Duration) {
     .await;
     // The successor responded a moment ago but is now dead. The other follower still gets heartbeats.
     let successor = cluster.others(leader)[0];
-    let survivor = cluster.others(leader)[1];
     cluster.kill(successor);
     let store = cluster.store(leader).clone();
     let mut transfer = tokio::task::JoinSet::new();
@@ -102,9 +101,8 @@ async fn transfer_to_dead_successor(timeout: Duration) {
     wait_until("another term", || cluster.leading().filter(|(_, now)| now.term > lead.term)).await;
     cluster.write("second").await;
     if timeout < TIMEOUT {
-        // The call usually times out. On a busy machine, the other follower can be chosen or elected before that.
         let result = transfer.join_next().await.unwrap().unwrap();
-        assert!(result.as_ref().ok().is_none_or(|next| *next == survivor), "{result:?}");
+        assert!(result.is_err(), "{result:?}");
     }
 }
 
