@@ -237,7 +237,9 @@ fn every_record_is_read_and_archived_once_under_random_kills() {
         let mut random = StdRng::seed_from_u64(seed);
         let mut dir = Watched::with_cleanup(ARCHIVE);
         fs::create_dir(dir.path("_done")).unwrap();
-        let (mut written, mut seen, mut deposed) = (Vec::new(), Vec::new(), None::<(FileEnumerator, u64)>);
+        let mut written = Vec::new();
+        let mut seen = Vec::new();
+        let mut deposed: Option<(FileEnumerator, u64)> = None;
 
         for record in 100..200 {
             match random.random_range(0..11) {
