@@ -1,45 +1,36 @@
-//! Split enumerator for receiver WALs. Reads ahead in all WALs, and manages their life cycle: re-replication, closing
-//! and deletion.
+//! Split enumerator for receiver WALs. This file orders the steps of a scan, and its modules implement them.
 
-use std::collections::BTreeSet;
+mod life_cycle;
+mod losses;
+mod outage;
+mod read_ahead;
+
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::time::Instant;
-use tracing::{debug, warn};
 
-use super::coverage::{describe_absent, describe_unreachable};
-use super::dedup::{
-    SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, reopened_updates,
-    unread_update, unseen_update,
-};
+use self::life_cycle::{delete_ended, end_wal, expire_entries};
+use super::coverage::describe_absent;
+use super::dedup::{SenderSequences, WalCursor, unread_update, unseen_update};
 use super::discovery::{WalListing, list_wals};
-use super::gaps::{BlockedWals, Diagnosis, GapSurvey, KnownGaps};
+use super::gaps::KnownGaps;
 use super::grace::GraceTimers;
-use super::order;
 use super::reader::WalRangeReader;
-use super::replication::{WalReplicas, original_disks, run_concurrently};
+use super::replication::{WalReplicas, run_concurrently};
 use super::tail_scan::TailScanner;
 use super::watcher::WalWatcher;
-use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
-use crate::connectors::source::scan::{Chunk, Scan, ScanLimits, Wakeup};
+use super::{LOST_PREFIX, order};
+use crate::connectors::source::scan::{Scan, ScanLimits, Wakeup};
 use crate::connectors::source::{RangeReader, SourceConnector, SourceError, SplitEnumerator};
 use crate::language::job::{Job, OnGap, Receiver};
 use crate::storage::position::Position;
-use crate::storage::problems::{ProblemKind, ProblemTracker};
+use crate::storage::problems::ProblemTracker;
 use crate::storage::wal::client::WalClient;
-use crate::storage::wal::endpoint::WalEndpoint;
-use crate::storage::wal::{MAX_READ_BYTES, MAX_REQUEST_BYTES};
 
 /// How long to keep looking for missing data once every server responds. A server may have only just come back.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a restarted process to serve its disk again.
-const REPLICATION_DELAY: Duration = Duration::from_secs(1);
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of position entries that are kept for WALs on wiped or retired disks.
-const MAX_DEPARTED_WALS: usize = 32;
-const RECORDS_LOST: ProblemKind = ProblemKind("received_records_lost");
 
 /// Split enumerator for the WALs of one job.
 pub(crate) struct WalEnumerator {
@@ -224,391 +215,12 @@ impl WalEnumerator {
             skipped_loss: None,
         }
     }
-
-    /// Handles the WALs that no server has, or whose replicas end before data that an earlier scan saw. Returns whether
-    /// any of them may still turn up.
-    fn check_missing(
-        &mut self,
-        position: &Position,
-        listing: &mut WalListing,
-        updates: &mut Vec<Chunk>,
-    ) -> Result<bool, SourceError> {
-        let all_respond = listing.is_conclusive();
-        if !all_respond {
-            self.missing.reset();
-        }
-        self.missing.next_round();
-
-        let mut is_waiting = false;
-        for (name, known) in position.iter().filter(|(name, _)| is_log(name)) {
-            let found = listing.wals.get(name).map(WalReplicas::max_size);
-            if found.is_some_and(|size| size >= known.size) {
-                continue;
-            }
-
-            // A truncated replica must not pass for the whole WAL, which would then be ended and deleted.
-            listing.wals.remove(name);
-            if all_respond && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
-                self.on_wal_lost(name, known.offset.max(found.unwrap_or(0)), known.size)?;
-                updates.extend(lost_updates(name, known.offset));
-            } else {
-                is_waiting = true;
-            }
-        }
-        Ok(is_waiting)
-    }
-
-    /// Handles the WALs whose next block is corrupt in every replica. Describes one that may still turn up intact.
-    fn check_holes(
-        &mut self,
-        logs: &mut [(WalCursor, WalReplicas)],
-        all_respond: bool,
-    ) -> Result<Option<String>, SourceError> {
-        let mut waiting = None;
-        for (log, replicas) in logs.iter_mut().filter(|(_, replicas)| replicas.is_corrupt()) {
-            let Some(hole) = replicas.find_holes().into_iter().find(|hole| hole.contains(&log.offset)) else {
-                continue;
-            };
-
-            let problem = format!("WAL {} is corrupt at byte {} on every disk", log.name, log.offset);
-            if all_respond && self.missing.observe(&problem) >= MISSING_DATA_TIMEOUT {
-                self.on_wal_lost(&log.name, log.offset, hole.end)?;
-                log.offset = hole.end;
-            } else {
-                waiting = Some(problem);
-            }
-        }
-        Ok(waiting)
-    }
-
-    /// Returns whether all replicas of an unknown WAL may be on the unreachable servers.
-    fn may_hide_wal(&self, unreachable: &[WalEndpoint]) -> bool {
-        self.client.roster().borrow().may_hold_all_copies(unreachable, self.copies)
-    }
-
-    /// Returns whether windows stay open for records in directories that their agents no longer have.
-    fn awaits_missing_dirs(&self, unreachable: &[WalEndpoint]) -> bool {
-        let roster = self.client.roster().borrow();
-        self.on_gap == OnGap::Fail
-            && self.job.uses_watermark()
-            && roster.missing_disks().next().is_some()
-            && roster.may_hold_all_copies(roster.missing_disks().chain(unreachable), self.copies)
-    }
-
-    fn describe_outage(&mut self, listing: &WalListing) -> Option<String> {
-        let may_hide_wal = self.may_hide_wal(&listing.unreachable) || listing.reachable.is_empty();
-        let unreadable = self.report_unreadable(&listing.unreachable, None);
-        if may_hide_wal || self.is_stalled { unreadable } else { None }
-    }
-
-    /// Re-replicates the unread data that only one disk has, and extends the cursors over it.
-    async fn repair_wals(
-        &mut self,
-        logs: &mut [(WalCursor, WalReplicas)],
-        writable: &[WalEndpoint],
-        unreachable: &[WalEndpoint],
-    ) {
-        let client = &self.client;
-        let mut repairs = Vec::new();
-        for wal in logs {
-            if is_fully_readable(wal) {
-                continue;
-            }
-
-            let (log, replicas) = wal;
-            let waited = self.under_replicated.observe(&log.name);
-            // Wait briefly before copying in full: a process often returns with most of the data. A host does not.
-            let has_lost_host =
-                unreachable.iter().any(|disk| log.name.contains(&disk.id) && client.is_suspect(disk));
-            if replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY {
-                repairs.push(repair_wal(client, log, replicas, writable, waited));
-            }
-        }
-
-        run_concurrently(repairs).await;
-        self.under_replicated.next_round();
-    }
-
-    /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
-    /// any.
-    async fn read(
-        &mut self,
-        client: &WalClient,
-        logs: &mut [(WalCursor, WalReplicas)],
-        senders: &mut SenderSequences,
-        left: &mut ScanLimits,
-        chunks: &mut Vec<Chunk>,
-        all_listed: bool,
-    ) -> Result<Option<SequenceGap>, SourceError> {
-        let mut all_readable = all_listed && logs.iter().all(is_fully_readable);
-        let known = self.gaps.clone();
-        self.gaps.prune(senders);
-
-        loop {
-            let mut progress = false;
-            let mut blocked = BlockedWals::new();
-            for (index, (log, replicas)) in logs.iter_mut().enumerate() {
-                while log.offset < log.end && left.records > 0 && left.bytes > 0 {
-                    let before = log.offset;
-                    // Read enough for at least one complete line.
-                    let max_bytes = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
-                    let Some(bytes) = replicas.read(client, log, max_bytes).await else {
-                        all_readable = false;
-                        break;
-                    };
-
-                    let new_gap = log.consume(&bytes, senders, left, chunks)?;
-                    progress |= log.offset > before;
-                    if new_gap.is_some() || log.offset == before {
-                        blocked.extend(new_gap.map(|gap| (index, gap)));
-                        break;
-                    }
-                }
-            }
-            if progress {
-                continue;
-            }
-
-            if all_readable {
-                self.healthy_since.get_or_insert_with(Instant::now);
-            } else {
-                self.healthy_since = None;
-            }
-            self.gaps.record(blocked.values());
-
-            let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
-            // A gap that is new since the last scan may be a request in flight.
-            let is_overdue = |gap: &SequenceGap| timed_out && known.covers(gap);
-            if !blocked.values().any(is_overdue) {
-                return Ok(blocked.into_values().next());
-            }
-
-            let skipped = match Box::pin(survey_gaps(client, logs, senders, &blocked)).await? {
-                Some(Diagnosis::Missing(mut gaps)) => {
-                    self.gaps.record(&gaps);
-                    gaps.retain(is_overdue);
-                    // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
-                    self.on_requests_lost(gaps.iter().find(|gap| gap.missing > 1))?;
-                    gaps
-                }
-                Some(Diagnosis::Reordered(gap)) if blocked.values().all(is_overdue) => {
-                    self.on_requests_lost(Some(&gap))?;
-                    vec![gap]
-                }
-                Some(Diagnosis::Reordered(_)) => Vec::new(),
-                None => {
-                    self.healthy_since = None;
-                    Vec::new()
-                }
-            };
-            if skipped.is_empty() {
-                return Ok(blocked.into_values().next());
-            }
-
-            for gap in skipped {
-                let last = gap.found - 1;
-                warn!(
-                    sender = gap.sender,
-                    first = gap.missing,
-                    last,
-                    "skipping missing or reordered requests"
-                );
-                senders.skip(&gap);
-            }
-        }
-    }
-
-    /// Fails if there is a gap and the job may not skip it.
-    fn on_requests_lost(&mut self, gap: Option<&SequenceGap>) -> Result<(), SourceError> {
-        match gap {
-            Some(gap) if self.on_gap == OnGap::Fail => Err(SourceError::LostRequests {
-                sender: gap.sender.clone(),
-                from: gap.missing,
-                to: gap.found,
-            }),
-            Some(gap) => {
-                self.skipped_loss =
-                    Some(format!("requests {} to {} of sender {}", gap.missing, gap.found - 1, gap.sender));
-                Ok(())
-            }
-            None => Ok(()),
-        }
-    }
-
-    /// Handles a WAL whose replicas are all lost.
-    fn on_wal_lost(&mut self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
-        if from >= to {
-            return Ok(());
-        }
-        if self.on_gap == OnGap::Fail {
-            return Err(SourceError::LostLog { log: log.to_owned(), from, to });
-        }
-        warn!(log, from, to, "received records are lost; skipping them");
-        self.skipped_loss = Some(format!("bytes {from} to {to} of WAL {log}"));
-        Ok(())
-    }
-
-    fn report_loss(&mut self, problems: &ProblemTracker) {
-        if let Some(loss) = self.skipped_loss.take() {
-            self.report_skipped(problems, &loss);
-        }
-    }
-
-    pub(crate) fn report_skipped(&self, problems: &ProblemTracker, loss: &str) {
-        let message = format!("the job has skipped missing records, most recently {loss}");
-        let remedy = "send them as new requests if you can";
-        problems.raise_until_dismissed(RECORDS_LOST, &self.job.name, &message, remedy);
-    }
-
-    /// Returns why some input is unreadable, if any is, and logs it periodically.
-    fn report_unreadable(
-        &mut self,
-        unreachable: &[WalEndpoint],
-        gap: Option<&SequenceGap>,
-    ) -> Option<String> {
-        let holds_watermark = self.job.uses_watermark() && self.may_hide_wal(unreachable);
-        let stall_reason = if unreachable.is_empty() {
-            let remedy = "unless it arrives within seconds, `source.on_gap` applies";
-            gap.map(|gap| {
-                format!("request {} of sender {} has not been found yet; {remedy}", gap.missing, gap.sender)
-            })
-        } else {
-            Some(describe_unreachable(
-                unreachable,
-                &self.client.custody().unknown_agents.borrow(),
-                holds_watermark,
-            ))
-        };
-
-        if stall_reason.is_none() {
-            self.warned_at = None;
-        } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
-            self.warned_at = Some(Instant::now());
-            warn!(reason = stall_reason.as_deref(), ?gap, "waiting for received records");
-        }
-        stall_reason
-    }
-}
-
-/// Reads all unread data to find out why the WALs are blocked. Returns `None` if some of it is unreadable.
-async fn survey_gaps(
-    client: &WalClient,
-    logs: &[(WalCursor, WalReplicas)],
-    senders: &SenderSequences,
-    blocked: &BlockedWals,
-) -> Result<Option<Diagnosis>, SourceError> {
-    let mut survey = GapSurvey::new(senders, blocked);
-    for (index, (log, replicas)) in logs.iter().enumerate() {
-        let mut cursor = log.clone();
-        while cursor.offset < cursor.end {
-            let bytes = replicas.read(client, &cursor, MAX_READ_BYTES).await.unwrap_or_default();
-            let length = survey.observe(index, &bytes).map_err(|error| SourceError::Changed {
-                file: log.name.clone(),
-                detail: error.to_string(),
-            })?;
-            if length == 0 {
-                warn!(log = log.name, "failed to search WAL for missing requests; will retry");
-                return Ok(None);
-            }
-
-            cursor.offset += length as u64;
-        }
-    }
-
-    Ok(Some(survey.diagnose()))
-}
-
-/// Returns the updates that remove the entries of deleted and lost WALs.
-fn expire_entries(position: &Position, listing: &WalListing) -> Vec<Chunk> {
-    // An unreachable server may bring a replica back, and so may a write that a disk has held up.
-    if !listing.unreachable.is_empty() || listing.is_adding_wal {
-        return Vec::new();
-    }
-
-    let mut updates = Vec::new();
-    let mut departed = BTreeSet::new();
-    for entry in position.keys() {
-        let log = entry.strip_prefix(ENDED_PREFIX).or_else(|| entry.strip_prefix(LOST_PREFIX));
-        let Some(log) = log.filter(|log| !listing.wals.contains_key(*log)) else { continue };
-
-        if original_disks(log).all(|id| listing.reachable.iter().any(|disk| disk.id == id)) {
-            updates.push(removal_update(entry));
-        } else {
-            departed.insert((log, entry));
-        }
-    }
-
-    // So may a disk that was only unmounted, or retired by mistake. Names sort by age.
-    updates.extend(departed.iter().rev().skip(MAX_DEPARTED_WALS).map(|(_, entry)| removal_update(entry)));
-    updates
 }
 
 /// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks
 /// shortly.
 fn is_fully_readable((log, replicas): &(WalCursor, WalReplicas)) -> bool {
     log.offset.max(log.end) >= replicas.max_size() || replicas.is_being_written()
-}
-
-/// Re-replicates a WAL that has lacked a replica for `waited`, and sets how far it may be read.
-async fn repair_wal(
-    client: &WalClient,
-    log: &mut WalCursor,
-    replicas: &mut WalReplicas,
-    writable: &[WalEndpoint],
-    waited: Duration,
-) {
-    if let Some(_claim) = client.custody().claim(&log.name)
-        && let Err(error) = Box::pin(replicas.repair(client, writable)).await
-    {
-        debug!(%error, log = log.name, "failed to re-replicate WAL; will retry");
-    }
-
-    log.end = replicas.replicated_size();
-    if waited >= MISSING_DATA_TIMEOUT {
-        // If no agent can take a replica, waiting longer does not make the data safer.
-        log.end = replicas.max_size();
-    }
-}
-
-/// Closes a processed WAL. Returns the updates that end it, or none if it may have more data.
-async fn end_wal(client: &WalClient, log: &WalCursor, replicas: &WalReplicas) -> Vec<Chunk> {
-    if replicas.close(client, log.offset).await {
-        Vec::from_iter(ended_updates(&log.name, log.offset))
-    } else {
-        Vec::new()
-    }
-}
-
-/// Takes the ended WALs out of the listing and deletes them. Returns the updates that reopen those with further blocks:
-/// they were ended at a truncated replica while this one was unreachable.
-async fn delete_ended(client: &WalClient, position: &Position, listing: &mut WalListing) -> Vec<Chunk> {
-    let mut deletions = Vec::new();
-    let mut updates = Vec::new();
-    for (entry, end) in position {
-        let Some(log) = entry.strip_prefix(ENDED_PREFIX) else { continue };
-        let Some(replicas) = listing.wals.remove(log) else { continue };
-
-        let size = replicas.max_size();
-        let has_torn_tail =
-            replicas.find_holes().iter().any(|hole| hole.start <= end.offset && hole.end == size);
-        if size > end.offset && !has_torn_tail {
-            updates.extend(reopened_updates(log, end.offset));
-        } else {
-            deletions.push(delete_replicas(client, log, replicas));
-        }
-    }
-
-    run_concurrently(deletions).await;
-    updates
-}
-
-async fn delete_replicas(client: &WalClient, log: &str, replicas: WalReplicas) {
-    let Some(_claim) = client.custody().claim(log) else { return };
-    for endpoint in replicas.endpoints() {
-        if let Err(error) = client.delete(endpoint, log).await {
-            debug!(%error, log, "failed to delete WAL; will retry");
-        }
-    }
 }
 
 /// Returns the last sequence number of each sender in a position.
@@ -622,7 +234,11 @@ pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMa
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use super::losses::RECORDS_LOST;
     use super::*;
+    use crate::storage::wal::endpoint::WalEndpoint;
 
     fn create_enumerator(copies: u64) -> WalEnumerator {
         let text = format!(
