@@ -85,8 +85,6 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
         Key::duration("cleanup_delay", Duration::ZERO, Duration::from_hours(365 * 24))
             .default("15m")
             .about("Time without a change before an endless job removes a file, up to {max}"),
-        Key::boolean("write_once")
-            .about("Promise for `cleanup`: producers close their files and replace no object"),
     ],
     includes: &[DIALECT_KEYS, BUCKET_KEYS],
 };

@@ -106,10 +106,11 @@ async fn a_misquoted_column_stops_a_new_job_but_not_a_released_one() {
 }
 
 #[tokio::test]
-async fn a_finite_job_deletes_all_its_input_wherever_it_is_killed() {
-    let job = [("source.cleanup", text("delete")), ("source.write_once", true.into())];
+async fn a_finite_job_archives_all_its_input_wherever_it_is_killed() {
+    let job = [("source.cleanup", text("archive")), ("source.archive_path", text("in/_done"))];
     for point in [Point::Planned, Point::BeforeCommit, Point::Committed, Point::Published] {
         let fixture = Fixture::new();
+        fs::create_dir(fixture.input("_done")).unwrap();
         write(&fixture.input("a.csv"), &records(0..25, |n| n));
         write(&fixture.input("b.csv"), &records(25..40, |n| n));
         for batch in 3..7 {

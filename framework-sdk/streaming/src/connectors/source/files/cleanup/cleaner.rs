@@ -4,15 +4,16 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::mem::take;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 
 use super::RemovalOutcome;
-use super::held::HeldFiles;
-use super::local::LocalRemover;
-use super::marker::{CleanupMarker, locate_work_dir, name_round};
+use super::audit::ArchiveAudit;
+use super::local::{LocalRemover, OTHER_MOUNT};
+use super::marker::{CleanupMarker, name_round};
 use super::objects::{CopiedObjects, ensure_conditional, remove_objects};
 use super::writers::OpenWriters;
 use crate::connectors::source::error::SourceError;
@@ -28,7 +29,7 @@ use crate::storage::problems::{ProblemKind, ProblemTracker};
 const MAX_FILES_PER_ROUND: usize = 4096;
 /// The objects of a step are removed concurrently.
 const OBJECTS_PER_STEP: usize = 16;
-/// The local files of a step share one search for their writers.
+/// The local files of a step share one search for their writers, and one manifest.
 const FILES_PER_STEP: usize = 64;
 /// A step takes no further file beyond this size, because it may have to copy them.
 const MAX_STEP_BYTES: u64 = 256 << 20;
@@ -64,9 +65,7 @@ pub(in super::super) struct SourceCleaner {
     failed: BTreeSet<String>,
     last_error: String,
     claim_error: Option<io::Error>,
-    held: HeldFiles,
-    /// Records were written to a removed file. No more files are removed until a user has dealt with them.
-    has_unread_records: bool,
+    audit: ArchiveAudit,
     copied: CopiedObjects,
 }
 
@@ -87,8 +86,7 @@ impl SourceCleaner {
             failed: BTreeSet::new(),
             last_error: String::new(),
             claim_error: None,
-            held: HeldFiles::default(),
-            has_unread_records: false,
+            audit: ArchiveAudit::default(),
             copied: CopiedObjects::default(),
         }
     }
@@ -210,7 +208,8 @@ impl SourceCleaner {
         }
 
         let is_unverified = |entry: &TrackedFile| entry.stamp.provisional && !entry.is_copy;
-        finite && (self.has_round() || index.present().any(|(_, entry)| is_unverified(entry)))
+        let is_busy = self.has_round() || self.audit.is_in_pass();
+        finite && (is_busy || index.present().any(|(_, entry)| is_unverified(entry)))
     }
 
     /// Moves due files into the round. An open file waits for a later survey, for which a finite job has no time.
@@ -238,7 +237,11 @@ impl SourceCleaner {
     /// Finds the files that are due.
     fn survey(&mut self, index: &FileIndex, delay: Duration, instant: Instant, now: SystemTime) {
         self.settle_claims();
-        self.rescue_records(instant);
+        if self.dir.bucket.is_none()
+            && let Some(archive) = self.dir.archive_path()
+        {
+            self.audit.advance(&archive.join(&self.job), self.source.finite, instant);
+        }
         self.failed.retain(|name| index.get(name).is_some());
 
         let earlier = take(&mut self.unchanged_since);
@@ -333,12 +336,7 @@ impl SourceCleaner {
     /// Checks that files may be removed, and writes the marker unless an earlier turn of the round has.
     fn begin_turn(&mut self, round: u64, disk: Disk) -> io::Result<()> {
         self.check_archive()?;
-        self.rescue_records(Instant::now());
-        if self.has_unread_records {
-            return Err(io::Error::other("a producer has written to a removed file"));
-        }
 
-        let is_write_once = self.dir.cleanup.as_ref().is_some_and(|cleanup| cleanup.write_once);
         match (CleanupMarker::read(&self.dir)?, &self.dir.bucket) {
             (Some(marker), _) if marker.job != self.job && Some(marker.round) != self.marked_round => {
                 let other = marker.job;
@@ -350,7 +348,7 @@ impl SourceCleaner {
                 return Err(io::Error::other("another driver has begun a later round"));
             }
             (Some(marker), _) if marker.round == round && self.marked_round == Some(round) => return Ok(()),
-            (_, Some(bucket)) if !is_write_once => ensure_conditional(bucket.client(), &self.dir)?,
+            (_, Some(bucket)) => ensure_conditional(bucket.client(), &self.dir)?,
             _ => {}
         }
 
@@ -359,11 +357,14 @@ impl SourceCleaner {
         Ok(())
     }
 
-    /// Finds the overlaps that the job file does not show.
+    /// Finds the faults of the archive that the job file does not show.
     fn check_archive(&self) -> io::Result<()> {
         let Some(archive) = self.dir.archive_path() else { return Ok(()) };
         if self.dir.bucket.is_none() && !archive.is_dir() {
             return Err(io::Error::other(format!("the directory {} does not exist", archive.display())));
+        }
+        if self.dir.bucket.is_none() && archive.metadata()?.dev() != self.dir.path.metadata()?.dev() {
+            return Err(io::Error::other(OTHER_MOUNT));
         }
 
         let resolve = |path: PathBuf| path.canonicalize().unwrap_or(path);
@@ -378,7 +379,7 @@ impl SourceCleaner {
     }
 
     fn remove(
-        &mut self,
+        &self,
         index: &FileIndex,
         files: &[(String, TrackedFile)],
         round: u64,
@@ -390,22 +391,7 @@ impl SourceCleaner {
         }
 
         let remover = LocalRemover { job: &self.job, source: &self.source, dir: &self.dir, disk };
-        remover.remove(index, files, round, &mut self.held)
-    }
-
-    fn rescue_records(&mut self, now: Instant) {
-        if self.dir.bucket.is_some() {
-            return;
-        }
-
-        let dir = self.locate_unread_records();
-        let rescued = self.held.rescue(&dir, now);
-        self.has_unread_records = rescued.is_err() || dir.exists();
-        self.claim_error = rescued.err().or(self.claim_error.take());
-    }
-
-    fn locate_unread_records(&self) -> PathBuf {
-        locate_work_dir(&self.dir).join("unread")
+        remover.remove(index, files, round)
     }
 
     fn forget(&mut self, index: &mut FileIndex, removed: &[String], disk: Disk) -> Result<(), SourceError> {
@@ -442,21 +428,28 @@ impl SourceCleaner {
     }
 
     pub(in super::super) fn report(&self, problems: &ProblemTracker) {
+        let audit_failure = self.audit.failure.as_ref();
         let failure = match (&self.claim_error, self.failed.len()) {
             (Some(error), _) => Some(format!("failed to complete a removal: {error}")),
-            (None, 0) => None,
+            (None, 0) => {
+                audit_failure.map(|(path, error)| format!("failed to audit {}: {error}", path.display()))
+            }
             (None, count) => {
                 Some(format!("failed to remove {count} of the input files, last {}", self.last_error))
             }
         };
         problems.set(CLEANUP_FAILED, failure.as_deref(), "correct that; a running job tries again");
 
-        let unread = self.has_unread_records.then(|| {
-            let dir = self.locate_unread_records();
-            format!("a producer has written to a removed file; those records are in {}", dir.display())
+        let unread = self.audit.changed.first_key_value().map(|(path, size)| {
+            let count = self.audit.changed.len();
+            let path = path.display();
+            format!(
+                "a producer has written to {count} of the archived files; {path} is unread after its first \
+                 {size} bytes"
+            )
         });
-        let remedy = "make the producer close its files, put the records into a new input file, and delete that \
-                      directory; until then no file is removed";
+        let remedy = "make the producer close the file, put those records into a new input file, and move the \
+                      file out of the archive; a longer `source.cleanup_delay` gives producers more time";
         problems.set(WRITTEN_AFTER_CLEANUP, unread.as_deref(), remedy);
     }
 }

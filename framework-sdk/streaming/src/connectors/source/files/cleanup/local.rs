@@ -1,21 +1,23 @@
 //! Removal of committed local files.
 //!
-//! No system call deletes a file only if it is a certain one. So a file is first renamed into a *claim*, a directory
+//! A file is only ever renamed, so the later records of a producer that still has it open reach the archive.
+//!
+//! No system call renames a file only if it is a certain one. So a file is first renamed into a *claim*, a directory
 //! that is used once, and verified there. If a producer was faster, the file is put back. A claim's name says which
 //! file was meant, so any driver can complete it: `ROUND_ID-SIZE-MTIME_UUID/relative/path`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use tepui_std_ext::fs::{AtomicWrite, ExistingTemp, parent_dir};
 use uuid::Uuid;
 
 use super::RemovalOutcome;
-use super::held::{HeldFile, HeldFiles};
+use super::audit::MANIFEST_PREFIX;
 use super::marker::{locate_work_dir, name_round};
 use super::writers::OpenWriters;
 use crate::connectors::source::files::index::FileIndex;
@@ -26,12 +28,22 @@ use crate::language::job::{Directory, Source};
 use crate::storage::Disk;
 use crate::storage::file_index::{FileStamp, TrackedFile};
 
+pub(super) const OTHER_MOUNT: &str = "`source.archive_path` is on another mount, and a copy would lose the later \
+    records of a file that is still open; choose a directory on the source's mount, such as `_done` within it";
+
 /// A file that has left the source directory, and is yet to be verified.
 struct Claim {
     dir: PathBuf,
     name: String,
     round: u64,
     version: String,
+}
+
+impl Claim {
+    /// Returns the committed size, which is part of the version.
+    fn size(&self) -> Option<u64> {
+        self.version.split('-').nth(1)?.parse().ok()
+    }
 }
 
 pub(super) struct LocalRemover<'a> {
@@ -47,20 +59,16 @@ impl LocalRemover<'_> {
         index: &FileIndex,
         files: &[(String, TrackedFile)],
         round: u64,
-        held: &mut HeldFiles,
     ) -> Vec<io::Result<RemovalOutcome>> {
         let claims: Vec<_> =
             files.iter().map(|(name, entry)| self.claim(index, name, *entry, round)).collect();
         // Only now can no further producer open them.
         let writers = OpenWriters::scan();
 
-        let complete = |claimed: io::Result<Option<(Claim, HeldFile)>>| -> io::Result<RemovalOutcome> {
-            let Some((claim, file)) = claimed? else { return Ok(RemovalOutcome::Changed) };
-            let outcome = self.settle(&claim, &writers)?;
-            if outcome == RemovalOutcome::Removed {
-                held.add(file);
-            }
-            Ok(outcome)
+        let claimed: Vec<&Claim> = claims.iter().flatten().flatten().collect();
+        let mut outcomes = self.settle_all(&claimed, &writers).into_iter();
+        let complete = |claim: io::Result<Option<Claim>>| -> io::Result<RemovalOutcome> {
+            claim?.and_then(|_| outcomes.next()).unwrap_or(Ok(RemovalOutcome::Changed))
         };
         claims.into_iter().map(complete).collect()
     }
@@ -72,7 +80,7 @@ impl LocalRemover<'_> {
         name: &str,
         entry: TrackedFile,
         round: u64,
-    ) -> io::Result<Option<(Claim, HeldFile)>> {
+    ) -> io::Result<Option<Claim>> {
         let path = self.dir.path.join(name);
         // Opening makes an NFS client ask the server for the metadata.
         let file = match File::open(&path) {
@@ -91,8 +99,7 @@ impl LocalRemover<'_> {
         fs::create_dir_all(parent_dir(&claimed))?;
         fs::rename(&path, &claimed).inspect_err(|_| prune(&dir))?;
 
-        let held = HeldFile { name: name.to_owned(), file, size: metadata.len(), since: Instant::now() };
-        Ok(Some((Claim { dir, name: name.to_owned(), round, version }, held)))
+        Ok(Some(Claim { dir, name: name.to_owned(), round, version }))
     }
 
     fn ensure_removable(&self, index: &FileIndex, name: &str, entry: TrackedFile) -> io::Result<()> {
@@ -150,7 +157,7 @@ impl LocalRemover<'_> {
         let mut result = Ok(());
         for claim in abandoned {
             // A file that is back in the source waits for another round.
-            if let Err(error) = self.settle(&claim, &writers)
+            if let Some(Err(error)) = self.settle_all(&[&claim], &writers).pop()
                 && claim.dir.exists()
             {
                 result = Err(error);
@@ -159,12 +166,51 @@ impl LocalRemover<'_> {
         result
     }
 
-    /// Removes a claimed file if it is closed and has the expected version, and otherwise puts it back.
-    fn settle(&self, claim: &Claim, writers: &OpenWriters) -> io::Result<RemovalOutcome> {
+    /// Archives some claims of one round, or puts them back. Returns the outcome of each.
+    fn settle_all(&self, claims: &[&Claim], writers: &OpenWriters) -> Vec<io::Result<RemovalOutcome>> {
+        let Some(first) = claims.first() else { return Vec::new() };
+        let Some(archive) = self.dir.archive_path() else {
+            return claims.iter().map(|claim| self.release(claim, Ok(RemovalOutcome::Changed))).collect();
+        };
+
+        let manifest = self.write_manifest(archive, first.round, claims);
+        let mut outcomes = Vec::new();
+        for claim in claims {
+            let outcome = match &manifest {
+                Ok(_) => self.move_to_archive(archive, claim, writers),
+                Err(error) => Err(io::Error::other(format!("cannot write to the archive: {error}"))),
+            };
+            outcomes.push(self.release(claim, outcome));
+        }
+
+        // Retries must not fill the archive.
+        if let Ok(manifest) = manifest
+            && claims
+                .iter()
+                .all(|claim| matches!(manifest.with_file_name(&claim.name).try_exists(), Ok(false)))
+        {
+            drop(fs::remove_file(&manifest));
+            prune(parent_dir(&manifest));
+        }
+        outcomes
+    }
+
+    /// Stores the committed sizes for the audit, and returns the path of the manifest.
+    fn write_manifest(&self, archive: &Path, round: u64, claims: &[&Claim]) -> io::Result<PathBuf> {
+        let sizes: BTreeMap<&str, u64> =
+            claims.iter().filter_map(|claim| Some((claim.name.as_str(), claim.size()?))).collect();
+        let content = serde_json::to_vec(&sizes)?;
+
+        let id = Uuid::new_v4();
+        let path = self.prepare_target(archive, round, &format!("{MANIFEST_PREFIX}{id}"))?;
+        let temp_path = path.with_file_name(format!(".{id}"));
+        AtomicWrite::new(&path).temp_path(temp_path).existing_temp(ExistingTemp::Reject).write(&content)?;
+        Ok(path)
+    }
+
+    /// Ends a claim, and puts its file back unless that is archived.
+    fn release(&self, claim: &Claim, outcome: io::Result<RemovalOutcome>) -> io::Result<RemovalOutcome> {
         let claimed = claim.dir.join(&claim.name);
-        let outcome = fs::symlink_metadata(&claimed)
-            .and_then(|file| writers.ensure_closed(&file))
-            .and_then(|()| self.dispose(&claimed, &claim.name, claim.round, &claim.version));
         if !matches!(outcome, Ok(RemovalOutcome::Removed)) {
             self.put_back(&claimed, &claim.name).map_err(|error| {
                 io::Error::other(format!(
@@ -178,30 +224,31 @@ impl LocalRemover<'_> {
         outcome
     }
 
-    fn dispose(&self, claimed: &Path, name: &str, round: u64, version: &str) -> io::Result<RemovalOutcome> {
-        let is_expected =
-            || fs::symlink_metadata(claimed).map(|file| file.is_file() && describe_version(&file) == version);
-        if self.dir.cleanup.is_none() || !is_expected()? {
+    /// Archives a claimed file if it has no known writer, and has the expected version.
+    fn move_to_archive(
+        &self,
+        archive: &Path,
+        claim: &Claim,
+        writers: &OpenWriters,
+    ) -> io::Result<RemovalOutcome> {
+        let claimed = claim.dir.join(&claim.name);
+        let file = fs::symlink_metadata(&claimed)?;
+        writers.ensure_closed(&file)?;
+        if !file.is_file() || describe_version(&file) != claim.version {
             return Ok(RemovalOutcome::Changed);
         }
 
-        if let Some(archive) = self.dir.archive_path() {
-            let target = self.prepare_target(archive, &format!("{}/{name}", name_round(self.job, round)))?;
-            match fs::rename(claimed, &target) {
-                Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_durably(claimed, &target)?,
-                renamed => return renamed.map(|()| RemovalOutcome::Removed),
-            }
-            if !is_expected()? {
-                return fs::remove_file(target).map(|()| RemovalOutcome::Changed);
-            }
+        let target = self.prepare_target(archive, claim.round, &claim.name)?;
+        match fs::rename(claimed, target) {
+            Err(error) if error.kind() == ErrorKind::CrossesDevices => Err(io::Error::other(OTHER_MOUNT)),
+            renamed => renamed.map(|()| RemovalOutcome::Removed),
         }
-        fs::remove_file(claimed).map(|()| RemovalOutcome::Removed)
     }
 
-    /// Creates the directories of a path in the archive, but not the archive, which may be a mount point.
-    fn prepare_target(&self, archive: &Path, relative: &str) -> io::Result<PathBuf> {
+    /// Creates the directories of a path in a round, but not the archive itself.
+    fn prepare_target(&self, archive: &Path, round: u64, relative: &str) -> io::Result<PathBuf> {
         let mut target = archive.canonicalize()?;
-        for name in relative.split('/') {
+        for name in name_round(self.job, round).split('/').chain(relative.split('/')) {
             self.disk.create_dir(&target).map_err(io::Error::other)?;
             target.push(name);
         }
@@ -247,16 +294,6 @@ fn describe_version(file: &Metadata) -> String {
     format!("{}-{}-{}.{}", FileStamp::new(file, UNIX_EPOCH).id, file.len(), file.mtime(), file.mtime_nsec())
 }
 
-fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
-    let mut original = File::open(from)?;
-    AtomicWrite::new(to)
-        .temp_path(to.with_file_name(format!(".{}", Uuid::new_v4())))
-        .existing_temp(ExistingTemp::Reject)
-        .mode(original.metadata()?.mode() & 0o666)
-        .write_with(|copy| io::copy(&mut original, copy).map(drop))
-        .map(drop)
-}
-
 /// Returns the relative path of the file in a claim, if it has one.
 fn find_claimed(dir: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(dir)? {
@@ -273,7 +310,7 @@ fn find_claimed(dir: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Deletes the directories of a claim, unless they have a file.
+/// Deletes the directories of a claim or a round, unless they have a file.
 fn prune(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -291,8 +328,9 @@ mod tests {
     #[test]
     fn an_abandoned_claim_is_removed_only_if_it_has_the_intended_file() {
         let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("done")).unwrap();
         let text = "name = 'a'\nsink.kind = 'stdout'\n\
-                    source = { kind = 'files', path = 'in', cleanup = 'delete', write_once = true, \
+                    source = { kind = 'files', path = 'in', cleanup = 'archive', archive_path = 'done', \
                     columns = [{ name = 'x' }] }";
         let job = Job::from_toml_str(text).unwrap().with_base(root.path()).unwrap();
         let dir = job.source.directory().unwrap();

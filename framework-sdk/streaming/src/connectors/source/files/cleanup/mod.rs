@@ -10,14 +10,14 @@
 //! ```text
 //! cleaner.rs  selects the rounds, runs and recovers them, and reports problems
 //! marker.rs   the last round, as stored in the source
-//! local.rs    removes a local file
+//! local.rs    moves a local file into the archive
 //! writers.rs  finds the files that producers have open
-//! held.rs     rescues what is written to a removed file
+//! audit.rs    finds the archived files that have been written to
 //! objects.rs  removes an object
 //! ```
 
+mod audit;
 mod cleaner;
-mod held;
 mod local;
 mod marker;
 mod objects;

@@ -80,8 +80,8 @@ pub(super) fn ensure_conditional(bucket: &Bucket, dir: &Directory) -> io::Result
     bucket.try_put(&path, "probe".into())?;
     if bucket.try_delete(&path, format!("\"{:032}\"", 0))? {
         return Err(io::Error::other(
-            "the server ignores `If-Match`, so it could delete an unread upload; if no object is ever replaced, \
-             set `source.write_once = true`",
+            "the server ignores `If-Match`, so it could delete an unread upload; upgrade it, or turn \
+             `source.cleanup` off",
         ));
     }
     Ok(())

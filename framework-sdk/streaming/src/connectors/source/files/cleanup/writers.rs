@@ -1,7 +1,7 @@
 //! Finds the files that a process has open for writing.
 //!
 //! `/proc` shows neither other hosts nor other PID namespaces, and other users only to root. So it can prove that a
-//! file is open, but never that it is closed. For that, a job needs `source.write_once`.
+//! file is open, but never that it is closed. So a local file is never deleted, and the archive is audited.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirEntry, Metadata};

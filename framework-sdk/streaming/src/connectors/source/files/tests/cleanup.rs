@@ -6,13 +6,16 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::storage::problems::ProblemTracker;
 
-const DELETE: &str = "cleanup = 'delete'\ncleanup_delay = '0s'\nwrite_once = true";
-const ARCHIVE: &str = "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\n\
-                       write_once = true\nrecursive = true";
+const FLAT: &str = "cleanup = 'archive'\narchive_path = 'in/_old'\ncleanup_delay = '0s'";
+/// The test has to create this archive.
+const ARCHIVE: &str =
+    "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\nrecursive = true";
 
 impl Watched {
     fn with_cleanup(keys: &'static str) -> Self {
-        Self { elapsed: Duration::from_secs(3600), ..Self::new(keys) }
+        let dir = Self { elapsed: Duration::from_secs(3600), ..Self::new(keys) };
+        fs::create_dir_all(dir.path("_old")).unwrap();
+        dir
     }
 
     fn committed_round(&self) -> u64 {
@@ -42,10 +45,11 @@ impl Watched {
     }
 }
 
-/// Returns the files below `dir`.
+/// Returns the CSV files below `dir`.
 fn list_files(dir: PathBuf) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(&dir) else { return vec![dir] };
-    entries.flat_map(|entry| list_files(entry.unwrap().path())).collect()
+    let files = entries.flat_map(|entry| list_files(entry.unwrap().path()));
+    files.filter(|file| file.extension().is_some_and(|extension| extension == "csv")).collect()
 }
 
 #[test]
@@ -68,12 +72,12 @@ fn a_reused_name_is_new_input_even_after_a_crash_and_is_archived_again() {
 
 #[test]
 fn a_file_stays_until_its_delay_has_passed_and_its_round_is_committed() {
-    let mut dir = Watched::with_cleanup("cleanup = 'delete'\nwrite_once = true");
+    let mut dir = Watched::with_cleanup("cleanup = 'archive'\narchive_path = 'in/_old'");
     dir.write("a.csv", "x\n1\n");
     assert_eq!(dir.drain_and_clean(), ["1"]);
 
     let committed = dir.snapshot.clone();
-    dir.keys = DELETE;
+    dir.keys = FLAT;
     dir.restart();
     dir.scan(9).unwrap();
     dir.snapshot = committed;
@@ -83,7 +87,7 @@ fn a_file_stays_until_its_delay_has_passed_and_its_round_is_committed() {
 
 #[test]
 fn a_deposed_driver_removes_nothing_that_has_changed() {
-    let mut dir = Watched::with_cleanup(DELETE);
+    let mut dir = Watched::with_cleanup(FLAT);
     dir.write("a.csv", "x\n1\n");
     dir.write("b.csv", "x\n2\n");
     assert_eq!(dir.drain(9), ["1", "2"]);
@@ -98,7 +102,7 @@ fn a_deposed_driver_removes_nothing_that_has_changed() {
 
 #[test]
 fn a_compressed_copy_is_removed_and_not_read() {
-    let mut dir = Watched::with_cleanup(DELETE);
+    let mut dir = Watched::with_cleanup(FLAT);
     dir.write("a.csv", "x\n1\n");
     dir.write("a.csv.gz", "x\n1\n");
     assert_eq!(dir.drain_and_clean(), ["1"]);
@@ -108,7 +112,7 @@ fn a_compressed_copy_is_removed_and_not_read() {
 #[test]
 fn a_file_that_cannot_be_removed_stays_and_is_reported() {
     for (keys, text, reason) in
-        [(DELETE, "x\n1\n2", "its end is unread"), (ARCHIVE, "x\n1\n", "_done does not exist")]
+        [(FLAT, "x\n1\n2", "its end is unread"), (ARCHIVE, "x\n1\n", "_done does not exist")]
     {
         let mut dir = Watched::with_cleanup(keys);
         dir.write("a.csv", text);
@@ -122,7 +126,7 @@ fn a_file_that_cannot_be_removed_stays_and_is_reported() {
 
 #[test]
 fn a_file_stays_until_its_producer_closes_it() {
-    let mut dir = Watched::with_cleanup(DELETE);
+    let mut dir = Watched::with_cleanup(FLAT);
     let mut file = fs::File::create(dir.path("a.csv")).unwrap();
     file.write_all(b"x\n1\n").unwrap();
     assert_eq!(dir.drain_and_clean(), ["1"]);
@@ -136,7 +140,7 @@ fn a_file_stays_until_its_producer_closes_it() {
 
 #[test]
 fn a_file_that_is_opened_after_the_commit_of_its_round_is_put_back() {
-    let mut dir = Watched::with_cleanup(DELETE);
+    let mut dir = Watched::with_cleanup(FLAT);
     dir.write("a.csv", "x\n1\n");
     assert_eq!(dir.drain(9), ["1"]);
 
@@ -147,29 +151,23 @@ fn a_file_that_is_opened_after_the_commit_of_its_round_is_put_back() {
 }
 
 #[test]
-fn a_write_after_the_removal_is_rescued_and_suspends_the_cleanup() {
-    let mut dir = Watched::with_cleanup(DELETE);
+fn a_write_after_the_removal_is_kept_and_is_reported_by_any_later_driver() {
+    let mut dir = Watched::with_cleanup(FLAT);
     dir.write("a.csv", "x\n1\n");
     // Stands for a descriptor that the driver cannot see.
     fs::hard_link(dir.path("a.csv"), dir.path("_link")).unwrap();
     assert_eq!(dir.drain_and_clean(), ["1"]);
 
-    for record in [b"2\n", b"3\n"] {
-        dir.append("_link", record);
-        assert_eq!(dir.drain(9), NONE);
-    }
-    let unread = dir.path(".tepui-cleanup/00000000/unread");
-    assert_eq!(fs::read_to_string(unread.join("a.csv")).unwrap(), "2\n3\n");
-
     dir.restart();
-    dir.write("b.csv", "x\n4\n");
-    assert_eq!(dir.drain_and_clean(), ["4"]);
-    assert!(dir.problems().contains("written_after_cleanup") && dir.path("b.csv").exists());
+    dir.append("_link", b"2\n");
+    assert_eq!(dir.drain(9), NONE);
+    assert!(dir.problems().contains("a.csv is unread after its first 4 bytes"));
 
-    fs::remove_dir_all(unread).unwrap();
-    dir.restart();
-    assert_eq!(dir.drain_and_clean(), NONE);
-    assert!(!dir.path("b.csv").exists());
+    let archived = list_files(dir.path("_old")).remove(0);
+    assert_eq!(fs::read_to_string(&archived).unwrap(), "x\n1\n2\n");
+    fs::remove_file(archived).unwrap();
+    assert_eq!(dir.drain(9), NONE);
+    assert_eq!(dir.problems(), "");
 }
 
 #[test]
@@ -179,12 +177,12 @@ fn a_state_from_before_the_first_batch_or_the_cleanup_stops_the_job() {
     dir.drain(9);
     let before_cleanup = dir.snapshot.clone();
 
-    dir.keys = DELETE;
+    dir.keys = FLAT;
     dir.restart();
     dir.write("b.csv", "x\n2\n");
     assert_eq!(dir.drain_and_clean(), ["2"]);
 
-    for (keys, snapshot) in [("", before_cleanup), (DELETE, None)] {
+    for (keys, snapshot) in [("", before_cleanup), (FLAT, None)] {
         dir.keys = keys;
         dir.snapshot = snapshot;
         dir.restart();
@@ -215,7 +213,7 @@ fn an_older_state_stops_the_job_and_the_advice_works() {
 #[test]
 fn harmful_settings_are_refused() {
     for (keys, expected) in [
-        ("path = '/in', cleanup = 'delete'", "set `write_once = true`"),
+        ("path = '/in', cleanup = 'delete'", "is only for S3"),
         ("path = '/in', cleanup = 'archive'", "archive_path: missing"),
         ("path = '/in', cleanup = 'delete', archive_path = '/a'", "archive_path: needs"),
         ("path = '/in', cleanup = 'archive', archive_path = '/in/a'", "overlaps"),

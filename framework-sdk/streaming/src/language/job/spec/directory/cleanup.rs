@@ -22,12 +22,10 @@ pub(super) const CLEANUP_MODES: [(&str, CleanupMode); 3] =
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SourceCleanup {
-    /// `None` if they are deleted.
+    /// `None` if they are deleted, which only objects are.
     pub archive_path: Option<PathBuf>,
     /// For how long a file of an endless job must be unchanged.
     pub delay: Duration,
-    /// The user promises that producers close each file within the delay, and replace no object.
-    pub write_once: bool,
 }
 
 impl SourceCleanup {
@@ -53,7 +51,6 @@ impl Directory {
 
 pub(super) fn read_cleanup(section: &mut Section<'_>, dir: &Directory) -> Option<SourceCleanup> {
     let mode = section.choice("cleanup", &CLEANUP_MODES);
-    let write_once = section.boolean("write_once");
     if mode != CleanupMode::Archive && section.has("archive_path") {
         section.reject("archive_path", "needs `cleanup = \"archive\"`");
     }
@@ -68,12 +65,12 @@ pub(super) fn read_cleanup(section: &mut Section<'_>, dir: &Directory) -> Option
         section.report("cleanup", "cannot be combined with `ignore_table_log`: it would corrupt the table");
     }
     let archive_path = (mode == CleanupMode::Archive).then(|| read_archive_path(section, dir));
-    if dir.bucket.is_none() && !write_once {
-        let message = "would lose the later records of a file that another user, container or host keeps open; if \
-                       producers close each file once it is written, set `write_once = true`";
+    if dir.bucket.is_none() && mode == CleanupMode::Delete {
+        let message = "\"delete\" is only for S3: it would lose the later records of a file that another user, \
+                       container or host keeps open; use \"archive\" with an `archive_path` on the source's mount";
         section.report("cleanup", message);
     }
-    Some(SourceCleanup { archive_path, delay: section.duration("cleanup_delay"), write_once })
+    Some(SourceCleanup { archive_path, delay: section.duration("cleanup_delay") })
 }
 
 fn read_archive_path(section: &mut Section<'_>, dir: &Directory) -> PathBuf {

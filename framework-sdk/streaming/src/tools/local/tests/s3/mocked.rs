@@ -154,17 +154,14 @@ async fn a_local_run_waits_for_a_server_that_is_busy_at_its_start() {
 #[test]
 fn only_the_committed_version_of_an_object_is_archived_and_failures_are_reported() {
     let source = MockedSource::new("STANDARD");
-    let changes = [
-        ("source.cleanup", "archive".into()),
-        ("source.archive_path", "s3://b/old".into()),
-        ("source.write_once", true.into()),
-    ];
+    let changes = [("source.cleanup", "archive".into()), ("source.archive_path", "s3://b/old".into())];
     let mut job = Job::from_toml_str(&edit(source.job("fail").as_toml(), &changes).unwrap()).unwrap();
     job.source.finite = true;
     let mut files = FileEnumerator::new(&job, job.source.directory().unwrap());
     assert_eq!(scan(&mut files, 1), "abc");
 
     source.mock.put("in/b.csv", "x\nd\n");
+    source.mock.fail("DELETE /b/in/.tepui-cleanup/00000000/probe", 1, 412, "PreconditionFailed");
     source.mock.fail("DELETE /b/in/c.csv", 2, 403, "AccessDenied");
     let disk = crate::storage::Disk::VOLATILE;
     let round = files.save(disk, "index").unwrap().cleanup.unwrap().number;
