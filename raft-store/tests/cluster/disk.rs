@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tepui_raft_store::{Config, DiskLevel, DiskLimits, Fault, ProposeError};
+use tepui_raft_store::{Config, DiskLevel, DiskLimits, Fault, HandOverError, ProposeError};
 use tepui_testkit::require_found;
 
 use crate::harness::{Cluster, TIMEOUT, commands, wait_until};
@@ -69,21 +69,27 @@ async fn a_leader_whose_disk_fills_up_transfers_leadership() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_to_a_dead_successor_ends_in_an_election() {
-    transfer_to_dead_successor(Duration::from_millis(300)).await;
+    // The transfer ends the survivor's lease, so only its election timeout keeps it from taking over in time.
+    let delay_elections = |config: &mut Config| {
+        enable_faults(config);
+        config.timing.election_min_ms = 2_000;
+        config.timing.election_max_ms = 2_500;
+    };
+    transfer_to_dead_successor(Duration::from_millis(300), delay_elections).await;
 }
 
 /// The election does not wait for the caller's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_transfer_timeout_does_not_delay_the_election() {
-    transfer_to_dead_successor(10 * TIMEOUT).await;
+    transfer_to_dead_successor(10 * TIMEOUT, enable_faults).await;
 }
 
-async fn transfer_to_dead_successor(timeout: Duration) {
-    let mut cluster = Cluster::started(3, enable_faults).await;
+async fn transfer_to_dead_successor(timeout: Duration, adjust: fn(&mut Config)) {
+    let mut cluster = Cluster::started(3, adjust).await;
     cluster.write("first").await;
     cluster.await_all_applied(&["first".to_owned()]).await;
     let (leader, lead) = cluster.leader().await;
-    // All members are bound and nothing is in flight, so both followers are equally up to date and the first is chosen.
+    // All members are bound and nothing is in flight, so the survivor can win an election.
     wait_until("replication to be idle", || {
         let store = cluster.store(leader);
         let bound = store.members().borrow().bound;
@@ -97,12 +103,12 @@ async fn transfer_to_dead_successor(timeout: Duration) {
     cluster.kill(successor);
     let store = cluster.store(leader).clone();
     let mut transfer = tokio::task::JoinSet::new();
-    transfer.spawn(async move { store.hand_over(timeout).await });
+    transfer.spawn(async move { store.hand_over_to(successor, timeout).await });
     wait_until("another term", || cluster.leading().filter(|(_, now)| now.term > lead.term)).await;
     cluster.write("second").await;
     if timeout < TIMEOUT {
         let result = transfer.join_next().await.unwrap().unwrap();
-        assert!(result.is_err(), "{result:?}");
+        assert!(matches!(result, Err(HandOverError::TimedOut { to, .. }) if to == successor), "{result:?}");
     }
 }
 
