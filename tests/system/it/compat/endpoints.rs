@@ -216,6 +216,8 @@ impl Probe {
         self.observe_once(interface).await?;
         handle.decline(offer.id.into_iter().collect(), Some(3_600.0)).await?;
         self.wait_for_filter().await?;
+        // First, because any task that exits frees more than the filter covers, which causes a new offer.
+        self.observe_json(interface, "explain FRAMEWORK").await?;
         self.observe_once(interface).await
     }
 
@@ -232,7 +234,13 @@ impl Probe {
                 framework.handle.decline(offer?.id.into_iter().collect(), Some(3_600.0)).await?;
             }
             let roles = operator.explain_offers(framework.id.value()).await?.roles;
-            if has_exited && roles.iter().all(|role| role.filters() > 0 && role.offers_outstanding() == 0) {
+            // A filter that covers too little also counts in `filters`, while the next offer is yet to be made.
+            let is_refused =
+                roles.iter().flat_map(|role| &role.obstacles).any(|obstacle| obstacle.reason() == "REFUSED");
+            if has_exited
+                && is_refused
+                && roles.iter().all(|role| role.filters() > 0 && role.offers_outstanding() == 0)
+            {
                 return Ok(());
             }
             wait.retry(|| format!("waiting for a decline filter: {roles:?}")).await?;
@@ -255,11 +263,16 @@ impl Probe {
             }
         }
         for line in JSON_COMMANDS {
-            let stdout = self.observe_command(interface, line, &["--output", "json"]).await?;
-            let documents = serde_json::Deserializer::from_slice(&stdout).into_iter::<Value>();
-            for document in documents.map_while(Result::ok) {
-                interface.add_json(&format!("tepui {line} "), &document);
-            }
+            self.observe_json(interface, line).await?;
+        }
+        Ok(())
+    }
+
+    async fn observe_json(&self, interface: &mut Interface, line: &str) -> anyhow::Result<()> {
+        let stdout = self.observe_command(interface, line, &["--output", "json"]).await?;
+        let documents = serde_json::Deserializer::from_slice(&stdout).into_iter::<Value>();
+        for document in documents.map_while(Result::ok) {
+            interface.add_json(&format!("tepui {line} "), &document);
         }
         Ok(())
     }
