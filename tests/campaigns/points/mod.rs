@@ -24,8 +24,8 @@ use ledger::TaskLedger;
 const FAIL_POINT_ENV: &str = "TEPUI_FAIL_POINT";
 /// Number of tasks in flight.
 const TASKS_IN_FLIGHT: usize = 6;
-/// Number of tasks in flight for the fail points that only a busy agent reaches.
-const BUSY_TASKS_IN_FLIGHT: usize = 24;
+/// Number of commands in a burst. An agent fills its warm pool from the ninth launch within a second.
+const BURST_TASKS: usize = 16;
 /// The agent crashes after hitting the fail point at most this many times.
 const MAX_PASSES: u32 = 5;
 /// Interval at which the framework resends its kills, because an agent that is down misses them.
@@ -51,6 +51,16 @@ pub struct Report {
     pub ran: usize,
     pub dropped: usize,
     pub violations: Vec<String>,
+}
+
+/// What the framework launches when few tasks are in flight.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Workload {
+    /// A few commands and task groups.
+    Mixed,
+    /// Many commands at once, for the fail points of the warm pool.
+    Bursts,
+    Nothing,
 }
 
 struct Campaign {
@@ -110,6 +120,7 @@ fn is_large(offer: &v1::Offer) -> bool {
 impl Campaign {
     /// Starts the agent and runs the workload until the agent crashes at this fail point.
     async fn crash_at(&mut self, point: &'static str) -> anyhow::Result<()> {
+        let workload = if point.starts_with("spare-") { Workload::Bursts } else { Workload::Mixed };
         // These fail points are hit only once per agent process.
         let once = ["containers-recovered", "recovery-handled", "master-reached"].contains(&point);
         let passes = if once { 1 } else { self.rng.random_range(1..=MAX_PASSES) };
@@ -123,12 +134,7 @@ impl Campaign {
                 "the agent did not hit fail point {point} {passes} times\n{}",
                 self.test.cluster.log_tails()
             );
-            self.step_workload(if point.starts_with("spare-") {
-                BUSY_TASKS_IN_FLIGHT
-            } else {
-                TASKS_IN_FLIGHT
-            })
-            .await?;
+            self.step_workload(workload).await?;
         }
         Ok(())
     }
@@ -143,13 +149,13 @@ impl Campaign {
                 // `TaskLedger::verify` reports the unfinished tasks.
                 return Ok(());
             }
-            self.step_workload(0).await?;
+            self.step_workload(Workload::Nothing).await?;
         }
         Ok(())
     }
 
-    /// Handles one event, if any, launches tasks to keep `max_in_flight` in flight, and resends kills.
-    async fn step_workload(&mut self, max_in_flight: usize) -> anyhow::Result<()> {
+    /// Handles one event, if any, launches tasks if few are in flight, and resends kills.
+    async fn step_workload(&mut self, workload: Workload) -> anyhow::Result<()> {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(10), self.framework.next()).await {
             match event? {
                 Event::Offers(offers) => self.offers.extend(offers),
@@ -159,16 +165,17 @@ impl Campaign {
                 _other => {}
             }
         }
-        if self.ledger.in_flight() < max_in_flight
+        if workload != Workload::Nothing
+            && self.ledger.in_flight() < TASKS_IN_FLIGHT
             && let Some(offer) = self.offers.iter().find(|offer| is_large(offer)).cloned()
         {
             let mut new_task = |in_group: bool, rng: &mut StdRng| v1::TaskInfo {
                 agent_id: offer.agent_id.clone(),
                 ..self.ledger.new_task(in_group, rng)
             };
-            let count = self.rng.random_range(1..=3);
+            let count = if workload == Workload::Bursts { BURST_TASKS } else { self.rng.random_range(1..=3) };
             let mut operations = vec![launch((0..count).map(|_| new_task(false, &mut self.rng)).collect())];
-            if self.rng.random_bool(0.5) {
+            if workload == Workload::Mixed && self.rng.random_bool(0.5) {
                 // One task per group, because a task's failure would terminate the others.
                 let task = new_task(true, &mut self.rng);
                 let executor = v1::ExecutorInfo {
