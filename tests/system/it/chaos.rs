@@ -26,6 +26,10 @@ fn settings(faults: Vec<Fault>) -> Settings {
 /// Runs a campaign with these faults and asserts that nothing is lost.
 async fn run_without_losses(faults: Vec<Fault>) -> anyhow::Result<chaos::Report> {
     let _core = crate::load::reserve_core().await?;
+    run_on_reserved_cores(faults).await
+}
+
+async fn run_on_reserved_cores(faults: Vec<Fault>) -> anyhow::Result<chaos::Report> {
     let settings = settings(faults);
     let report = Box::pin(chaos::run(&settings, |_, _| Ok(()))).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
@@ -37,8 +41,10 @@ async fn run_without_losses(faults: Vec<Fault>) -> anyhow::Result<chaos::Report>
 /// The leader can send but not receive. If it kept sending heartbeats, no election would happen during the partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_cannot_receive_is_replaced_during_the_partition() -> anyhow::Result<()> {
+    // The timers take half of the span, and more if another test makes the disk slow.
+    let _cores = crate::load::reserve_all_cores().await?;
     let span = Duration::from_secs(10);
-    let report = run_without_losses(vec![Fault::CutLeader(Direction::In, span)]).await?;
+    let report = run_on_reserved_cores(vec![Fault::CutLeader(Direction::In, span)]).await?;
     let recovery = report.cycles[0].recovery;
     assert!(recovery < span, "writes resumed only after {recovery:?}, when the partition had healed");
     Ok(())

@@ -21,6 +21,7 @@ fn read_peak_memory_mb(pid: i32) -> anyhow::Result<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_driver_with_a_200_mb_file_outlives_its_submitter_its_agent_and_the_leader() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let mut fixture = Fixture::start(3, 2, "--agent-failover-grace 10secs").await?;
     let (jar, out) = (fixture.home.path().join("app.jar"), fixture.test.cluster.dir().to_owned());
     let mut file = File::create(&jar)?;

@@ -86,6 +86,7 @@ async fn an_uploaded_table_survives_scaling_replacing_and_resuming() -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_uploads_itself() -> anyhow::Result<()> {
+    let _core = crate::load::reserve_core().await?;
     let (fixture, words) = (Fixture::start(1, 1, "").await?, env!("CARGO_BIN_EXE_words"));
     let call = "operators = [{ call = 'words', columns = { word = 'text', letters = 'int' } }]";
     fixture.write("job.toml", format!("{JOB}{call}"))?;
