@@ -62,6 +62,10 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
     let printed = first.set_up("cluster init --master-only --raft-profile wan").await?.ensure_success()?;
     let commands: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix("    tepui ")).collect();
     let [join_master, join_agent] = commands[..] else { panic!("{printed}") };
+    let invitation = first.run("cluster invite").await?.ensure_success()?;
+    for text in [join_master, invitation.as_str()] {
+        assert!(text.contains("--raft-profile wan"), "{text}");
+    }
 
     let refused = second.set_up(&join_agent.replace("--agent-only", "")).await?.ensure_failure()?;
     assert!(refused.stderr.contains("is for agents"), "{refused}");

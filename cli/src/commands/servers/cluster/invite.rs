@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+use serde_json::Value;
+use tepui_raft_store::Timing;
 use tepui_scheduler::security::messages::{ClientAccess, CreateToken, TOKENS_PATH};
 use tepui_sdk::operator::Client;
 use tepui_sdk::transport::Request;
@@ -13,8 +15,8 @@ use tepui_std_ext::duration::DurationStyle;
 
 use super::flags::parse_address;
 use super::plan::ServerKind;
-use crate::api;
 use crate::args::{parse_duration, to_millis};
+use crate::{api, output};
 
 /// The smallest cluster that survives the loss of a master.
 const RECOMMENDED_MASTERS: u32 = 3;
@@ -43,6 +45,8 @@ pub(super) struct Invitation {
     address: String,
     ttl_ms: u64,
     new_masters: u32,
+    /// The `--raft-profile` that new masters need, unless it is the default.
+    raft_profile: Option<&'static str>,
     master_token: Option<String>,
     agent_token: String,
 }
@@ -57,13 +61,42 @@ pub(super) async fn create(client: &Client, flags: &InviteFlags) -> anyhow::Resu
         0 => None,
         uses => Some(create_token(client, ServerKind::Master, flags.ttl, Some(uses)).await?.token),
     };
+
+    let profile = if new_masters == 0 { Ok(None) } else { read_raft_profile(client).await };
+    let raft_profile = profile.unwrap_or_else(|error| {
+        output::print_status(&format!(
+            "warning: give each new master the leader's Raft timers yourself: {error:#}"
+        ));
+        None
+    });
+
     Ok(Invitation {
         address,
         ttl_ms: to_millis(flags.ttl),
         new_masters,
+        raft_profile,
         master_token,
         agent_token: agent.token,
     })
+}
+
+/// Fails if the leader's timers are those of no profile.
+async fn read_raft_profile(client: &Client) -> anyhow::Result<Option<&'static str>> {
+    let response: Value = api::read(client, "/flags").await.context("read its flags")?;
+    let timers = ["raft_heartbeat", "raft_election_min", "raft_election_max"]
+        .map(|name| response["flags"][name].as_str().unwrap_or_default().to_owned());
+
+    for (profile, timing) in [(None, Timing::LAN), (Some("wan"), Timing::WAN)] {
+        let preset = [timing.heartbeat_ms, timing.election_min_ms, timing.election_max_ms];
+        if timers == preset.map(|ms| format!("{ms}ms")) {
+            return Ok(profile);
+        }
+    }
+
+    let [heartbeat, min, max] = timers;
+    bail!(
+        "it has raft_heartbeat = {heartbeat:?}, raft_election_min = {min:?} and raft_election_max = {max:?}"
+    )
 }
 
 async fn find_live_master(client: &Client, masters: &[String]) -> anyhow::Result<String> {
@@ -91,8 +124,8 @@ pub(super) async fn create_token(
 
 impl Invitation {
     /// The tokens go to standard input, because every user of a host can read arguments, and sudo logs them.
-    pub(super) fn render(&self, raft_profile: Option<&str>) -> String {
-        let Self { address, new_masters, agent_token, .. } = self;
+    pub(super) fn render(&self) -> String {
+        let Self { address, new_masters, raft_profile, agent_token, .. } = self;
         // A shell takes the brackets of an IPv6 address for a pattern.
         let quote = if address.starts_with('[') { "'" } else { "" };
         let join = format!("    tepui cluster join {quote}{address}{quote}");

@@ -86,7 +86,7 @@ pub(crate) async fn run(args: ClusterArgs) -> anyhow::Result<ExitCode> {
         ClusterCommand::Join(args) => Box::pin(join(&args)).await?,
         ClusterCommand::Invite { invite, client } => {
             let invitation = invite::create(&client.client()?, &invite).await?;
-            output::print(client.output, &invitation, || invitation.render(None))?;
+            output::print(client.output, &invitation, || invitation.render())?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -117,7 +117,7 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
         "Keep a copy of {}/security/sealing.key: restoring a backup needs it.\n",
         plan.work_dir(ServerKind::Master).display()
     ));
-    output::print_text(&invitation.render(flags.raft_profile.as_deref()))
+    output::print_text(&invitation.render())
 }
 
 async fn join(args: &JoinArgs) -> anyhow::Result<()> {
