@@ -31,8 +31,9 @@ type ReadinessCheck<'a, T> = dyn Fn() -> LocalBoxFuture<'a, anyhow::Result<T>> +
 pub(super) async fn start_master(
     plan: &HostPlan,
     token: Option<&JoinToken>,
+    signals: &mut ShutdownSignals,
 ) -> anyhow::Result<ClientContext> {
-    let admin = start(plan, ServerKind::Master, token, &|| Box::pin(check_master(plan))).await?;
+    let admin = start(plan, ServerKind::Master, token, &|| Box::pin(check_master(plan)), signals).await?;
 
     if let Err(error) = add_admin_context(&admin, &plan.address(ServerKind::Master).to_string()) {
         output::print_status(&format!(
@@ -81,7 +82,11 @@ pub(super) fn read_admin_file(plan: &HostPlan) -> anyhow::Result<ClientContext> 
 }
 
 /// Starts the agent of a master's host, if it has one, with a token for it alone.
-pub(super) async fn start_own_agent(plan: &HostPlan, admin: &ClientContext) -> anyhow::Result<()> {
+pub(super) async fn start_own_agent(
+    plan: &HostPlan,
+    admin: &ClientContext,
+    signals: &mut ShutdownSignals,
+) -> anyhow::Result<()> {
     if !plan.servers.contains(&ServerKind::Agent) {
         return Ok(());
     }
@@ -89,7 +94,7 @@ pub(super) async fn start_own_agent(plan: &HostPlan, admin: &ClientContext) -> a
     let client = connect(plan, admin)?;
     let access = create_token(&client, ServerKind::Agent, OWN_AGENT_TOKEN_TTL, Some(1)).await?;
     let token = JoinToken::parse(&access.token)?;
-    let result = start_agent(plan, &plan.address(ServerKind::Master).to_string(), &token).await;
+    let result = start_agent(plan, &plan.address(ServerKind::Master).to_string(), &token, signals).await;
 
     if let Err(error) = host_token::revoke(&client, &token.id).await {
         output::print_status(&format!("warning: the agent's token stays listed until it expires: {error:#}"));
@@ -97,8 +102,13 @@ pub(super) async fn start_own_agent(plan: &HostPlan, admin: &ClientContext) -> a
     result
 }
 
-pub(super) async fn start_agent(plan: &HostPlan, master: &str, token: &JoinToken) -> anyhow::Result<()> {
-    start(plan, ServerKind::Agent, Some(token), &|| Box::pin(check_agent(plan, master))).await
+pub(super) async fn start_agent(
+    plan: &HostPlan,
+    master: &str,
+    token: &JoinToken,
+    signals: &mut ShutdownSignals,
+) -> anyhow::Result<()> {
+    start(plan, ServerKind::Agent, Some(token), &|| Box::pin(check_agent(plan, master)), signals).await
 }
 
 async fn check_agent(plan: &HostPlan, master: &str) -> anyhow::Result<()> {
@@ -118,15 +128,15 @@ async fn start<T>(
     kind: ServerKind,
     token: Option<&JoinToken>,
     check: &ReadinessCheck<'_, T>,
+    signals: &mut ShutdownSignals,
 ) -> anyhow::Result<T> {
-    let mut signals = ShutdownSignals::listen()?;
     let token_file = plan.token_file(kind);
     if let Some(token) = token {
         tepui_tls::write_private(&token_file, token.encode().as_bytes())?;
         lchown(&token_file, Some(plan.work_dir(kind).metadata()?.uid()), None)?;
     }
 
-    let result = run_until_ready(plan, kind, check, &mut signals).await;
+    let result = run_until_ready(plan, kind, check, signals).await;
     remove_if_present(&token_file)?;
     if token.is_some() && has_keys(plan, kind) {
         tepui_tls::write_private(&plan.joined_file(kind), b"")?;

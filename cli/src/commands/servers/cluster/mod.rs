@@ -27,6 +27,7 @@ use self::plan::{HostPlan, ServerKind};
 use crate::args::ClientArgs;
 use crate::commands::access::context::read_token;
 use crate::output;
+use crate::signals::ShutdownSignals;
 
 /// Flags of `tepui cluster`.
 #[derive(Clone, Debug, clap::Args)]
@@ -109,8 +110,9 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
     installation.finish(needs_bootstrap)?;
     bootstrap::remove_marker(&plan)?;
 
-    let admin = enroll::start_master(&plan, None).await?;
-    enroll::start_own_agent(&plan, &admin).await?;
+    let mut signals = ShutdownSignals::listen()?;
+    let admin = enroll::start_master(&plan, None, &mut signals).await?;
+    enroll::start_own_agent(&plan, &admin, &mut signals).await?;
     let invitation = invite::create(&enroll::connect(&plan, &admin)?, invite_flags).await?;
 
     output::print_status(&format!(
@@ -140,12 +142,14 @@ async fn join(args: &JoinArgs) -> anyhow::Result<()> {
     let _lock = installation.begin()?;
     installation.finish(false)?;
 
+    // One listener for both servers, or a signal between their starts would be lost.
+    let mut signals = ShutdownSignals::listen()?;
     if args.agent_only {
-        enroll::start_agent(&plan, &args.address, &token).await?;
+        enroll::start_agent(&plan, &args.address, &token, &mut signals).await?;
     } else {
-        let admin = enroll::start_master(&plan, Some(&token)).await?;
+        let admin = enroll::start_master(&plan, Some(&token), &mut signals).await?;
         admission::ensure_same_cluster(&args.address, &admin.ca_cert).await?;
-        enroll::start_own_agent(&plan, &admin).await?;
+        enroll::start_own_agent(&plan, &admin, &mut signals).await?;
     }
     output::print_status("This host has joined. `tepui status` on a master's host shows the cluster.");
     Ok(())
