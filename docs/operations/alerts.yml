@@ -154,6 +154,13 @@ groups:
         annotations:
           summary: "A CA, a certificate or a token expires soon"
           runbook: docs/operations/troubleshooting.md#a-credential-expires
+      - alert: TepuiTokenOrphaned
+        expr: max without (instance) (tepui_master_problems{kind="token_orphaned"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A master's former host has an administrator's token"
+          runbook: docs/operations/troubleshooting.md#a-token-is-left-on-a-former-host
       - alert: TepuiSecretMissing
         expr: max without (instance) (tepui_master_problems{kind="secret_missing"}) > 0
         for: 5m

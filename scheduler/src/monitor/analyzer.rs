@@ -176,6 +176,8 @@ impl Analyzer {
         found.extend(backups::check(&lock(&monitor.backups), started));
         found.extend(notify::find_problems(monitor, registry));
         found.extend(detect::find_problems(inputs));
+        let addresses = status.members.values().map(|(peer, _)| peer.api_addr.as_str());
+        found.extend(detect::host_tokens::find_problems(registry, addresses));
         found.extend(detect::dns::find_problems(registry, &monitor.node.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
         found.extend(self.clones.find_problems(&self.view.registry, registry, now_ms));

@@ -75,6 +75,7 @@ kinds! {
     REPORT_UNREADABLE: "report_unreadable", Warning, 0, "a-drivers-report-is-unreadable";
     LIMIT_NEAR: "limit_near", Warning, 0, "a-limit-is-near";
     CREDENTIAL_EXPIRING: "credential_expiring", Warning, 0, "a-credential-expires";
+    TOKEN_ORPHANED: "token_orphaned", Warning, 30_000, "a-token-is-left-on-a-former-host";
     ROUTE_REFUSED: "route_refused", Warning, 0, "a-route-is-not-served";
     DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
     DNS_UNAVAILABLE: "dns_unavailable", Warning, 0, "a-service-has-no-dns-name";

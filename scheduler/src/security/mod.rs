@@ -8,11 +8,13 @@
 //! key_ring     the file of sealing keys              activity    who still uses plain HTTP or an old CA
 //! client       calls to other masters                messages    the JSON of the management API
 //! reload       replaceable passwords and ACLs        audit       the audit log
+//! host_token   IDs of the tokens of masters' hosts
 //! ```
 
 pub(crate) mod activity;
 pub(crate) mod audit;
 pub(crate) mod client;
+pub mod host_token;
 pub(crate) mod key_ring;
 pub mod messages;
 mod reload;

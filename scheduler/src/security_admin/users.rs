@@ -13,7 +13,7 @@ use tepui_scheduler_core::registry::{MAX_USERS, Preset, UserRecord};
 use super::change::conflict;
 use crate::security::messages::CreateToken;
 
-pub(super) const ADMIN_USER: &str = "admin";
+pub(crate) const ADMIN_USER: &str = "admin";
 const MAX_NAME_BYTES: usize = 128;
 /// The default Unix user of submitters in releases up to 0.2.0.
 const FORMER_DEFAULT_USER: &str = "nobody";

@@ -1,18 +1,11 @@
 //! Host tokens: the administrator's tokens that `tepui cluster` leaves on the masters' hosts.
-//!
-//! The ID of such a token begins with a digest of the master's API address, so it can be found when the host is gone.
 
+use tepui_scheduler::security::host_token::id_prefix;
 use tepui_scheduler::security::messages::{REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo};
 use tepui_sdk::operator::Client;
 use tepui_tls::JoinToken;
 
 use crate::{api, output};
-
-const PREFIX_BYTES: usize = 4;
-
-fn id_prefix(master: &str) -> String {
-    hex::encode(&tepui_tls::digest(master.as_bytes())[..PREFIX_BYTES])
-}
 
 pub(crate) fn generate_id(master: &str) -> String {
     let prefix = id_prefix(master);

@@ -3,6 +3,7 @@
 mod agents;
 pub(super) mod clones;
 pub(super) mod dns;
+pub(super) mod host_tokens;
 mod needs;
 pub(super) mod offers;
 mod placement;

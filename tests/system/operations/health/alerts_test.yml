@@ -24,6 +24,7 @@ tests:
       - { series: 'tepui_master_problems{kind="framework_disconnected",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="limit_near",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="credential_expiring",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="token_orphaned",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="secret_missing",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_master_problems{kind="job_waiting",instance="a"}', values: 0x29 1x29 0x29 }
       - { series: 'tepui_stream_waiting{stream="s",instance="a"}', values: 0x29 1x29 0x29 }
@@ -84,6 +85,7 @@ tests:
           - { labels: '{alertname="TepuiFrameworkDisconnected"}', value: 1 }
           - { labels: '{alertname="TepuiLimitNear"}', value: 1 }
           - { labels: '{alertname="TepuiCredentialExpiring"}', value: 1 }
+          - { labels: '{alertname="TepuiTokenOrphaned"}', value: 1 }
           - { labels: '{alertname="TepuiSecretMissing"}', value: 1 }
           - { labels: '{alertname="TepuiWorkWaiting"}', value: 1 }
           - { labels: '{alertname="TepuiStreamResultAtRisk"}', value: 1 }
