@@ -9,13 +9,14 @@ use tepui_scheduler_core::registry::{DriverRecord, Notice, NoticeState};
 use tepui_std_ext::text::format_count;
 
 use super::Inputs;
-use crate::monitor::jobs::{JobList, JobLists, job_command, status_command, with_drivers};
+use crate::monitor::jobs::{JobList, JobLists, job_command, role_of, status_command, with_drivers};
 use crate::monitor::object::{Subject, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
 
 pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (driver, list) in with_drivers(registry, jobs) {
+        problems.extend(check_killed_driver(registry, driver, list));
         for job in list.jobs.iter() {
             match &job.results {
                 Some(results) => problems.extend(check_job(registry, driver, &job.name, results)),
@@ -29,6 +30,29 @@ pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Pr
         posted.filter_map(|notice| Some((&notice.id, recall_problem(registry, jobs, notice)?))).collect();
     problems.extend(recalled.into_values());
     problems
+}
+
+/// Reports a killed driver whose jobs this leader has never seen, and whose failed runs it therefore cannot list.
+fn check_killed_driver(registry: &Registry, driver: &DriverRecord, list: &JobList) -> Option<Problem> {
+    if driver.state() != DriverState::DriverKilled || list.was_received() {
+        return None;
+    }
+
+    // Each stored job has a register `job.NAME.spec.VERSION`.
+    let registers = registry.registers_of(driver.name());
+    if !registers.iter().any(|register| register.key.starts_with("job.") && register.key.contains(".spec.")) {
+        return None;
+    }
+
+    let owner = driver.principal().map(|owner| format!(" --owner {}", quote(owner))).unwrap_or_default();
+    let cause = Cause::new(
+        "it was killed, so its jobs do not run, and their earlier failures may be missing here",
+        "Check its jobs. Running or stopping one starts the driver again.",
+        &format!("tepui job status --role {}{owner}", quote(role_of(driver))),
+    );
+    let subject = Subject::driver(registry, driver);
+    let problem = Problem::new(problem::DRIVER_UNRESPONSIVE, subject, "does not list its jobs", cause);
+    Some(problem.until_dismissed(&driver.generation.to_string()))
 }
 
 /// Restores a problem that an earlier leader has posted, if its driver has since been killed or has failed.
@@ -145,4 +169,25 @@ fn explain_run(failed: &FailedRun) -> String {
     };
     let tasks = format_count(counts.desired, "task");
     format!("in run {run}{time}, {} of {tasks} succeeded{exit}", counts.succeeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tepui_scheduler_core::registry::RegisterKey;
+
+    use super::*;
+
+    #[test]
+    fn a_killed_driver_with_unlisted_jobs_is_a_dismissible_problem() {
+        let driver = DriverRecord { state: DriverState::DriverKilled.into(), ..Default::default() };
+        let mut registry = Registry::default();
+
+        for (key, is_problem) in [("job.scheduler", false), ("job.load.spec.1", true)] {
+            registry.registers.insert(RegisterKey { scope: "".into(), key: key.into() }, Arc::default());
+            let found = check_killed_driver(&registry, &driver, &JobList::default());
+            assert_eq!(found.is_some_and(|problem| problem.failure_id.is_some()), is_problem, "{key}");
+        }
+    }
 }
