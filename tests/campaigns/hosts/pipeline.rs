@@ -246,7 +246,8 @@ impl Pipeline {
     }
 
     fn check_listed_receivers(&self) -> anyhow::Result<()> {
-        let status: Value = serde_json::from_str(&self.cluster.cli("stream status --output json")?)?;
+        let output = self.cluster.cli(&format!("stream status {} --output json", self.job_name))?;
+        let status: Value = serde_json::from_str(&output)?;
         let listed = status[0]["receivers"].as_array().context("no receiver is listed")?;
         for (agent_id, address) in self.cluster.agent_ids.iter().zip(&self.sender.receivers) {
             let url = format!("http://{address}/records");

@@ -11,6 +11,7 @@ use super::scenario::Scenario;
 /// Four times the longest election timeout.
 const IDLE_PERIOD: Duration = Duration::from_millis(600);
 const IDLE_PERIODS: usize = 3;
+const LEVEL_ERROR: &str = "the cluster is at feature level";
 
 #[derive(Clone, Copy, Debug)]
 enum Build {
@@ -47,11 +48,16 @@ impl Scenario {
         if self.release.feature_level == FEATURE_LEVEL {
             return self.return_to_old_master().await;
         }
-        self.try_old_master(1, "the cluster is at feature level").await?;
+        self.try_old_master(1, &[LEVEL_ERROR]).await?;
 
-        // The old build reads a snapshot's records before it checks the level.
+        // The old build reads a snapshot's records before it checks the level. If it knows all their kinds, it drops
+        // any new fields, which changes the hash.
         self.take_snapshot(1).await?;
-        self.try_old_master(1, "unknown kind").await
+        let errors: &[&str] = match self.release.feature_level {
+            ..10 => &["unknown kind"],
+            _ => &["snapshot declares state hash", LEVEL_ERROR],
+        };
+        self.try_old_master(1, errors).await
     }
 
     /// Checks that a master can still go back, and lead, after an upgrade that has not raised the level.
@@ -68,7 +74,7 @@ impl Scenario {
     }
 
     /// Checks that the old build refuses a directory at the new feature level, and that the new build resumes from it.
-    async fn try_old_master(&mut self, index: usize, error: &str) -> anyhow::Result<()> {
+    async fn try_old_master(&mut self, index: usize, errors: &[&str]) -> anyhow::Result<()> {
         self.report(&format!("start the old master of host {} at the new level", index + 1));
         let host = &self.cluster().hosts[index];
         Server::Master.stop(host)?;
@@ -76,7 +82,7 @@ impl Scenario {
 
         let flags = self.cluster().server_flags(index, Server::Master);
         let output = host.run(&format!("! tepui master --work-dir /var/lib/tepui/master {flags} 2>&1"))?;
-        anyhow::ensure!(output.contains(error), "it exited with: {output}");
+        anyhow::ensure!(errors.iter().any(|error| output.contains(error)), "it exited with: {output}");
 
         self.install(index, &self.new)?;
         self.pipeline.cluster.start_server(index, Server::Master)?;
