@@ -57,6 +57,7 @@ impl Scenario {
     pub(super) async fn run(&mut self) -> anyhow::Result<()> {
         self.pipeline.feed(flights::generate()).await?;
         self.start_workloads().await?;
+        self.run_steps("steps_before")?;
         self.run_step("prepare")?;
 
         let tasks = self.list_lasting_tasks().await?;
@@ -70,9 +71,7 @@ impl Scenario {
         self.restart_drivers().await?;
         self.run_step("check_result")?;
 
-        for step in self.run_step("list_old_commands")?.split_whitespace() {
-            self.run_step(step)?;
-        }
+        self.run_steps("old_steps")?;
         self.verify_workloads().await?;
         self.go_back().await?;
 
@@ -128,6 +127,14 @@ impl Scenario {
         eprintln!("{} after {:.0?}: {text}", self.release.commit, self.began_at.elapsed());
     }
 
+    /// Runs the steps in an array of `steps/run.sh`, each with a time limit of its own.
+    fn run_steps(&self, array: &str) -> anyhow::Result<()> {
+        for step in self.run_step(&format!("list_steps {array}"))?.lines() {
+            self.run_step(step)?;
+        }
+        Ok(())
+    }
+
     async fn upgrade_agents(&mut self) -> anyhow::Result<()> {
         for host in 0..HostCluster::HOSTS {
             self.report(&format!("restart the agent of host {}", host + 1));
@@ -155,6 +162,7 @@ impl Scenario {
         if self.release.has_jobs {
             self.restart_jobs().await?;
         }
+        self.run_steps("steps_after")?;
 
         let check = async || {
             for host in &self.cluster().hosts {

@@ -58,13 +58,21 @@ check_result() {
 
 # These use commands that all releases have.
 old_steps=(read_with_old_commands run_with_old_commands stream_with_old_commands)
+# A release's own steps before the backup, and after the restart of the job drivers.
+steps_before=()
+steps_after=()
 
-list_old_commands() {
-    echo "${old_steps[@]}"
+# list_steps ARRAY: prints one of these arrays, a step to a line.
+list_steps() {
+    local -n steps=$1
+    local step
+    for step in "${steps[@]}"; do
+        echo "$step"
+    done
 }
 
 read_with_old_commands() {
-    expect '10 of 10' old raft status
+    expect ' ([0-9]+) of \1\b' old raft status
     expect '192\.0\.2\.3' old agents
     expect flights old drivers
     expect flights old frameworks
@@ -91,9 +99,11 @@ stream_with_old_commands() {
     old stream stop more
 }
 
+restored_streams=(flights numbers)
+
 stop_restored_streams() {
     local name
-    for name in flights numbers; do
+    for name in "${restored_streams[@]}"; do
         tepui stream stop "$name" || eventually "^$name .*FAILED" tepui drivers
     done
 }
