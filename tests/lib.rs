@@ -50,6 +50,15 @@ pub fn acts_as_tepui() -> bool {
         || std::env::args().nth(1).is_some_and(|first| SUBCOMMANDS.contains(&first.as_str()))
 }
 
+/// Returns whether `executable` must meet the time limits of a release build: this program is one, or
+/// [`hosts::EXECUTABLE_VARIABLE`] names it.
+pub(crate) fn is_release_build(executable: &std::path::Path) -> bool {
+    let named = std::env::var_os(hosts::EXECUTABLE_VARIABLE);
+    let is_named =
+        named.is_some_and(|path| std::fs::canonicalize(path).ok() == executable.canonicalize().ok());
+    is_named || !cfg!(debug_assertions)
+}
+
 /// Runs a campaign until it completes or this process receives SIGINT or SIGTERM. A signal drops the campaign, which
 /// kills every process that it started.
 ///

@@ -209,7 +209,7 @@ fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
         full,
         record: arguments.record.clone(),
         master_args: if arguments.slow_timers { tepui_tests::harness::slow_timers() } else { Vec::new() },
-        ..Settings::new(std::env::current_exe()?)
+        ..Settings::new(hosts::select_executable(std::env::current_exe()?))
     };
     let start = Instant::now();
     let runtime = tokio::runtime::Runtime::new()?;
@@ -275,7 +275,7 @@ fn run_matrix(arguments: &Arguments) -> anyhow::Result<ExitCode> {
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
 fn run_fail_points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let settings = points::Settings {
-        executable: std::env::current_exe()?,
+        executable: hosts::select_executable(std::env::current_exe()?),
         cycles: arguments.fail_points.unwrap_or_default(),
         seed: arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>())),
     };
@@ -316,7 +316,7 @@ fn run_endurance_test(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         agents: usize::from(arguments.agents),
         keep: arguments.keep,
         master_args: if arguments.slow_timers { tepui_tests::harness::slow_timers() } else { Vec::new() },
-        ..Settings::new(std::env::current_exe()?)
+        ..Settings::new(hosts::select_executable(std::env::current_exe()?))
     };
     let (minutes, every) = (arguments.stream.unwrap_or_default(), Duration::from_secs(arguments.every));
     print_text(

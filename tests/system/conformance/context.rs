@@ -130,7 +130,8 @@ impl Context {
         options.distinct_hosts = true;
         options.resources =
             format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT_SIZE.0, AGENT_SIZE.1);
-        let reports_timings = kind == ClusterKind::TimedFailover && !cfg!(debug_assertions);
+        let reports_timings =
+            kind == ClusterKind::TimedFailover && crate::is_release_build(&settings.executable);
         if !reports_timings && !settings.default_timers {
             options.master_args =
                 if replicated { crate::harness::slow_timers() } else { single_master_timers() };

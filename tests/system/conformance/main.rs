@@ -55,7 +55,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let settings = Settings {
-        executable: std::env::current_exe()?,
+        executable: tepui_tests::hosts::select_executable(std::env::current_exe()?),
         selectors: arguments.run.clone().unwrap_or_default(),
         default_timers: arguments.default_timers,
     };

@@ -15,9 +15,10 @@ use crate::harness::WAIT_TIMEOUT;
 
 /// Maximum lag, in log entries, of a follower that counts as caught up.
 const MAX_LAG_ENTRIES: u64 = 200;
-/// Time within which all masters must be observed with the same state. Debug builds get longer, as they may run on a
-/// busy machine.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 10 });
+/// Time within which all masters must be observed with the same state.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Debug builds get longer, as they may run on a busy machine.
+const DEBUG_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A master's local state, with one line per agent, framework and task, plus a description of how current it is.
 struct LocalState {
@@ -89,7 +90,10 @@ impl Campaign {
 
     /// Waits until all masters report the same local state. Returns a description of the differences on timeout.
     pub(crate) async fn wait_for_convergence(&self) -> Option<String> {
-        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        let is_release = crate::is_release_build(self.cluster.executable());
+        let timeout = if is_release { CONVERGENCE_TIMEOUT } else { DEBUG_CONVERGENCE_TIMEOUT };
+
+        let deadline = Instant::now() + timeout;
         loop {
             // Query concurrently: streams start and finish in the meantime, and responses may be slow.
             let masters = self.cluster.masters();
@@ -114,7 +118,7 @@ impl Campaign {
                 let own: Vec<_> =
                     all.iter().map(|other| other.difference(&common).take(5).collect::<Vec<_>>()).collect();
                 return Some(format!(
-                    "masters still differ after {CONVERGENCE_TIMEOUT:?} ({silent} not responding); \
+                    "masters still differ after {timeout:?} ({silent} not responding); \
                      responses: {freshness:?}; differing entries: {own:?}"
                 ));
             }

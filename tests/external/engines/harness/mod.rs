@@ -84,7 +84,7 @@ pub(crate) fn source(path: &str) -> String {
 
 /// Returns the `tepui` executable under test.
 pub(crate) fn executable() -> String {
-    std::env::var("TEPUI_TEST_EXECUTABLE")
+    std::env::var(tepui_tests::hosts::EXECUTABLE_VARIABLE)
         .unwrap_or_else(|_| env!("CARGO_BIN_EXE_tepui-under-test").to_owned())
 }
 
