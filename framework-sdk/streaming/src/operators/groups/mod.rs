@@ -255,9 +255,13 @@ impl GroupTable {
             }
             self.records.prefetch(candidates.iter().flatten().copied());
 
-            for (hash, group) in hashes.iter().zip(groups) {
+            for ((hash, candidate), group) in hashes.iter().zip(&candidates).zip(groups) {
                 let removed = self.removed;
-                let id = self.find_or_insert(*hash, group.start_ms, group.last_ms, group.key)?;
+                // Only sessions are removed here, and they have no candidates.
+                let id = match *candidate {
+                    Some(id) if self.records.has_identity(id, group.start_ms, group.key) => id,
+                    _ => self.find_or_insert(*hash, group.start_ms, group.last_ms, group.key)?,
+                };
                 let has_joined_sessions = self.removed > removed;
                 let is_changed = self.layout.merge(self.records.cells(id), group.accumulators)?;
                 if tracks_updates
@@ -377,7 +381,7 @@ impl GroupTable {
         if self.layout.has_sessions {
             return self.find_or_insert_session(hash, start_ms, last_ms, key);
         }
-        Ok(match self.windows.find(hash, |id| self.records.identity(*id) == (start_ms, key)) {
+        Ok(match self.windows.find(hash, |id| self.records.has_identity(*id, start_ms, key)) {
             Some(id) => *id,
             None => self.insert(hash, start_ms, last_ms, key),
         })

@@ -125,6 +125,12 @@ impl Records {
     }
 
     #[inline(always)]
+    pub(super) fn has_identity(&self, id: GroupId, start_ms: i64, key: &[u8]) -> bool {
+        let (own_start_ms, own_key) = self.identity(id);
+        own_start_ms == start_ms && is_same_key(own_key, key)
+    }
+
+    #[inline(always)]
     pub(super) fn cells(&mut self, id: GroupId) -> Cells<'_> {
         let external = self.external_of(self.bytes_from(id));
         let page = &mut self.pages[id.page as usize];
@@ -249,6 +255,16 @@ impl Records {
     }
 }
 
+/// Compares keys of 8 to 16 bytes as two overlapping words, which saves the call of `memcmp`.
+#[inline(always)]
+fn is_same_key(left: &[u8], right: &[u8]) -> bool {
+    if left.len() == right.len() && (8..=16).contains(&left.len()) {
+        left.first_chunk::<8>() == right.first_chunk() && left.last_chunk::<8>() == right.last_chunk()
+    } else {
+        left == right
+    }
+}
+
 #[inline]
 pub(super) fn load<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("a record has all its fields")
@@ -257,4 +273,24 @@ pub(super) fn load<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 #[inline]
 pub(super) fn store<const N: usize>(bytes: &mut [u8], at: usize, field: [u8; N]) {
     *bytes[at..].first_chunk_mut().expect("a record has all its fields") = field;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_differ_in_any_byte_and_in_their_length() {
+        for length in 0..20 {
+            let key = vec![7; length];
+            assert!(is_same_key(&key, &key));
+            assert!(!is_same_key(&key, &vec![7; length + 1]));
+
+            for position in 0..length {
+                let mut other = key.clone();
+                other[position] = 8;
+                assert!(!is_same_key(&key, &other), "byte {position} of {length}");
+            }
+        }
+    }
 }
