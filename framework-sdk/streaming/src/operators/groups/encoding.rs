@@ -3,6 +3,9 @@
 use crate::language::value::decimal::MAX_SCALE;
 use crate::language::value::{Float, Interval, Value};
 
+const TIME_TAG: u8 = 4;
+const TEXT_TAG: u8 = 5;
+
 /// A [`Value`] that borrows its text, which is not yet checked to be UTF-8.
 #[derive(Clone, Copy)]
 pub(crate) enum PackedValue<'a> {
@@ -74,9 +77,9 @@ pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
         Value::Bool(v) => return out.extend([1, u8::from(*v)]),
         Value::Int(v) => (2, i128::from(*v)),
         Value::Decimal(v) => (3, *v),
-        Value::Time(v) => (4, i128::from(*v)),
+        Value::Time(v) => (TIME_TAG, i128::from(*v)),
         Value::Text(text) => {
-            out.push(5);
+            out.push(TEXT_TAG);
             write_unsigned(text.len() as u64, out);
             return out.extend_from_slice(text.as_bytes());
         }
@@ -146,8 +149,8 @@ impl<'a> Reader<'a> {
             1 => PackedValue::Bool(self.read_bool()?),
             2 => PackedValue::Int(self.read_i64()?),
             3 => PackedValue::Decimal(self.read_signed()?),
-            4 => PackedValue::Time(self.read_i64()?),
-            5 => {
+            TIME_TAG => PackedValue::Time(self.read_i64()?),
+            TEXT_TAG => {
                 let length = usize::try_from(self.read_unsigned()?).ok()?;
                 PackedValue::Text(self.0.split_off(..length)?)
             }
@@ -175,13 +178,30 @@ impl<'a> Reader<'a> {
         self.read_byte().filter(|byte| *byte <= 1).map(|byte| byte == 1)
     }
 
+    #[inline(always)]
     pub(crate) fn read_time(&mut self) -> Option<i64> {
-        if let PackedValue::Time(ms) = self.read_value()? { Some(ms) } else { None }
+        if self.read_byte()? == TIME_TAG { self.read_i64() } else { None }
     }
 
     /// Checks and skips a value.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn skip_value(&mut self) -> Option<()> {
+        // Most keys are short ASCII texts.
+        if let [TEXT_TAG, length @ ..0x80, rest @ ..] = self.0
+            && let Some((text, after)) = rest.split_at_checked(usize::from(*length))
+            && text.is_ascii()
+        {
+            self.0 = after;
+            return Some(());
+        }
+
+        let mut reader = *self;
+        reader.skip_any_value()?;
+        *self = reader;
+        Some(())
+    }
+
+    fn skip_any_value(&mut self) -> Option<()> {
         match self.read_value()? {
             PackedValue::Text(text) | PackedValue::Json(text) if !text.is_ascii() => {
                 str::from_utf8(text).ok().map(drop)
@@ -208,7 +228,12 @@ impl<'a> Reader<'a> {
             }
             shift += 7;
         }
-        self.read_high_bits(number.into())
+
+        // A call that borrowed `self` would keep it out of the registers on the usual path too.
+        let mut reader = *self;
+        let number = reader.read_high_bits(number.into())?;
+        *self = reader;
+        Some(number)
     }
 
     #[cold]

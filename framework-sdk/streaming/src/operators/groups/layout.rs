@@ -352,7 +352,7 @@ impl GroupLayout {
                 Cell::Count(_) => _ = reader.read_unsigned()?,
                 Cell::Sum(_) => _ = reader.read_signed()?,
                 Cell::Avg(_) | Cell::NullableSum(_) => _ = (reader.read_signed()?, reader.read_unsigned()?),
-                Cell::External(index) => skip_external(&self.external[index], tagged, &mut reader)?,
+                Cell::External(index) => reader = skip_external(&self.external[index], tagged, reader)?,
             }
         }
         let accumulators = reader.since(before);
@@ -376,8 +376,9 @@ fn write_external(accumulator: &Accumulator, out: &mut Vec<u8>) {
     *out = postcard::to_extend(accumulator, std::mem::take(out)).expect("accumulators always serialize");
 }
 
-/// Checks and skips what follows the tag of an accumulator like `kind`. `tagged` starts at that tag.
-fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, reader: &mut Reader<'a>) -> Option<()> {
+/// Checks what follows the tag of an accumulator like `kind`, and returns the rest.
+/// `tagged` starts at that tag.
+fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, mut reader: Reader<'a>) -> Option<Reader<'a>> {
     match kind {
         Accumulator::Min(_) | Accumulator::Max(_) => reader.skip_value()?,
         Accumulator::Distinct(_) => (0..reader.read_unsigned()?).try_for_each(|_| reader.skip_value())?,
@@ -424,7 +425,7 @@ fn skip_external<'a>(kind: &Accumulator, tagged: Reader<'a>, reader: &mut Reader
         }
         Accumulator::Count(_) | Accumulator::Sum(_) | Accumulator::Avg { .. } => return None,
     }
-    Some(())
+    Some(reader)
 }
 
 #[inline]
