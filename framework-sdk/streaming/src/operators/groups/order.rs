@@ -18,13 +18,7 @@ impl GroupTable {
     /// Sorts groups into output order.
     pub(crate) fn sort(&self, ids: &mut [GroupId]) {
         let mut keys = Vec::new();
-        let with_prefix = |id: &GroupId| {
-            keys.clear();
-            self.write_normalized(*id, &mut keys);
-            keys.extend([0; size_of::<Prefix>()]);
-            let word = |at| u64::from_be_bytes(load(&keys, at));
-            ((word(0), word(8), word(16)), *id)
-        };
+        let with_prefix = |id: &GroupId| (self.find_prefix(*id, &mut keys), *id);
         let mut entries: Vec<(Prefix, GroupId)> = ids.iter().map(with_prefix).collect();
         entries.sort_unstable_by_key(|entry| entry.0);
 
@@ -43,6 +37,17 @@ impl GroupTable {
         for (id, (_, sorted)) in ids.iter_mut().zip(entries) {
             *id = sorted;
         }
+    }
+
+    /// Replaces `key` with the normalized key of a group, followed by zeros, and returns its prefix.
+    #[inline]
+    fn find_prefix(&self, id: GroupId, key: &mut Vec<u8>) -> Prefix {
+        key.clear();
+        self.write_normalized(id, key);
+        key.extend([0; size_of::<Prefix>()]);
+
+        let word = |at| u64::from_be_bytes(load(key, at));
+        (word(0), word(8), word(16))
     }
 
     fn write_normalized(&self, id: GroupId, out: &mut Vec<u8>) {
@@ -102,13 +107,14 @@ pub(crate) fn merge_sorted<'a>(
     let mut heads = BinaryHeap::new();
     for (run, (table, ids)) in runs.iter().enumerate().filter(|(_, (_, ids))| !ids.is_empty()) {
         let mut key = Vec::new();
-        table.write_normalized(ids[0], &mut key);
-        heads.push(Reverse((key, run, 0)));
+        // Most comparisons end within the prefix.
+        let prefix = table.find_prefix(ids[0], &mut key);
+        heads.push(Reverse((prefix, key, run, 0)));
     }
 
     std::iter::from_fn(move || {
         let mut head = heads.peek_mut()?;
-        let Reverse((key, run, position)) = &mut *head;
+        let Reverse((prefix, key, run, position)) = &mut *head;
         let (table, ids) = runs[*run];
         let (id, rest) = ids[*position..].split_first()?;
         if *position % PREFETCH_GROUPS == 0 {
@@ -116,9 +122,8 @@ pub(crate) fn merge_sorted<'a>(
         }
 
         *position += 1;
-        key.clear();
         match rest.first() {
-            Some(next) => table.write_normalized(*next, key),
+            Some(next) => *prefix = table.find_prefix(*next, key),
             None => drop(PeekMut::pop(head)),
         }
         Some(table.records.get(*id))
