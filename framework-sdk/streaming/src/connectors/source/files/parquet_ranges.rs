@@ -2,6 +2,7 @@
 //!
 //! Every digest has the same size, so an offset names a row, and a reader reaches it past row groups and pages.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
@@ -16,13 +17,17 @@ use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::Layout;
 use crate::connectors::source::format::content::{directory_of, has_digests, open_parquet};
 use crate::connectors::source::format::layout::Remainder;
-use crate::connectors::source::scan::{Chunk, ScanLimits};
-use crate::language::job::{MAX_BATCH_RECORDS, Source};
+use crate::connectors::source::scan::{Block, Chunk, ScanLimits};
+use crate::language::job::Source;
 use crate::storage::InputFile;
 use crate::storage::backends::bucket::ObjectReader;
 use crate::storage::file_index::{FileStamp, Fingerprint, ReadContent, TrackedFile};
 
 const STRIDE: usize = DIGEST_BYTES as usize;
+/// A scan keeps the digests of this many rows of a file, so that a batch of the default size can be divided anywhere.
+const RETAINED_ROWS: u64 = 100_000;
+/// Of the rest it keeps one checksum for each block of this many rows.
+const BLOCK_ROWS: u64 = 4096;
 
 /// What a file was when it was opened.
 enum OpenedVersion {
@@ -90,48 +95,91 @@ impl ParquetFile {
         entry: &mut TrackedFile,
         limits: ScanLimits,
     ) -> Result<(Chunk, u64), SourceError> {
-        let end_row = entry.records.saturating_add(limits.records);
-        let rows = end_row.min(self.rows.count_rows()).saturating_sub(entry.records);
-        let mut data = Vec::with_capacity(rows.min(MAX_BATCH_RECORDS) as usize * STRIDE);
+        let start = entry.offset;
+        let first_row = entry.records;
+        let file_rows = self.rows.count_rows();
+        let end_row = first_row.saturating_add(limits.records).min(file_rows);
+        let mut data = Vec::new();
+        let mut blocks = Vec::new();
+        let mut digests = Vec::new();
+        let mut length = 0;
         let mut bytes = 0;
-        while entry.records < end_row && bytes < limits.bytes {
-            let first = self.rows.load_row(entry.records).map_err(SourceError::io(&self.name))?;
-            let Some(first) = first else { break };
 
-            let step = self.rows.digests();
-            let mut count = 0;
-            for &size in step.sizes()[first..].iter().take((end_row - entry.records) as usize) {
-                if bytes >= limits.bytes || size as u64 > MAX_RECORD_BYTES {
+        while entry.records < end_row && bytes < limits.bytes {
+            let block_rows = if length == 0 { RETAINED_ROWS } else { BLOCK_ROWS };
+            let left =
+                ScanLimits { records: block_rows.min(end_row - entry.records), bytes: limits.bytes - bytes };
+            bytes +=
+                self.read_digests(entry.records, left, &mut digests).map_err(SourceError::io(&self.name))?;
+            let Some(first) = digests.get(..STRIDE) else {
+                if length > 0 {
                     break;
                 }
-                bytes += size as u64;
-                count += 1;
-            }
-
-            if count == 0 && data.is_empty() {
-                let detail = format!("row {} is longer than {MAX_RECORD_BYTES} bytes", entry.records + 1);
+                let detail = format!("row {} is longer than {MAX_RECORD_BYTES} bytes", first_row + 1);
                 return Err(SourceError::invalid(&self.name, detail));
+            };
+
+            let crc = crc32fast::hash(&digests);
+            let content = entry.content.unwrap_or_else(|| ReadContent::new(Fingerprint::default(), first));
+            entry.content = Some(content.extend(&digests, crc));
+            entry.records += (digests.len() / STRIDE) as u64;
+
+            let block = Block { bytes: length..length + digests.len(), crc };
+            length = block.bytes.end;
+            if data.is_empty() {
+                data = std::mem::take(&mut digests);
+            } else {
+                blocks.push(block);
             }
+        }
+
+        entry.offset = entry.records * DIGEST_BYTES;
+        entry.done = entry.records >= file_rows;
+
+        let ends = (0..length / STRIDE).map(|row| (row + 1) * STRIDE).collect();
+        Ok((Chunk { file: self.name.clone(), start, data, blocks, ends, after: entry.position() }, bytes))
+    }
+
+    /// Replaces `digests` with those of the rows from `row` on, and returns their size once they are decoded. It stops
+    /// before a row that is too long.
+    fn read_digests(&mut self, mut row: u64, limits: ScanLimits, digests: &mut Vec<u8>) -> io::Result<u64> {
+        let end_row = row + limits.records;
+        digests.clear();
+        digests.reserve_exact(limits.records as usize * STRIDE);
+
+        let mut bytes = 0;
+        while row < end_row && bytes < limits.bytes {
+            let Some(first) = self.rows.load_row(row)? else { break };
+            let step = self.rows.digests();
+            let last = step.count().min(first + (end_row - row) as usize);
+            let (count, step_bytes) = take_rows(&step.sizes()[first..last], limits.bytes - bytes);
             if count == 0 {
                 break;
             }
-            data.extend_from_slice(&step.as_bytes()[first * STRIDE..][..count * STRIDE]);
-            entry.records += count as u64;
-        }
 
-        if let Some(first) = data.get(..STRIDE) {
-            let content = entry.content.unwrap_or_else(|| ReadContent::new(Fingerprint::default(), first));
-            entry.content = Some(content.extend(&data, crc32fast::hash(&data)));
+            digests.extend_from_slice(&step.as_bytes()[first * STRIDE..][..count * STRIDE]);
+            row += count as u64;
+            bytes += step_bytes;
         }
-        let start = entry.offset;
-        entry.offset = entry.records * DIGEST_BYTES;
-        entry.done = entry.records >= self.rows.count_rows();
-
-        let ends = (0..data.len() / STRIDE).map(|row| (row + 1) * STRIDE).collect();
-        let chunk =
-            Chunk { start, data, ends, ..Chunk::without_records(self.name.clone(), entry.position()) };
-        Ok((chunk, bytes))
+        Ok(bytes)
     }
+}
+
+/// Returns the number and the total size of the first rows that begin within `max_bytes` and are not too long.
+fn take_rows(sizes: &[usize], max_bytes: u64) -> (usize, u64) {
+    let total = sizes.iter().sum::<usize>() as u64;
+    if total < max_bytes.min(MAX_RECORD_BYTES) {
+        return (sizes.len(), total);
+    }
+
+    let mut bytes = 0;
+    for (count, &size) in sizes.iter().enumerate() {
+        if bytes >= max_bytes || size as u64 > MAX_RECORD_BYTES {
+            return (count, bytes);
+        }
+        bytes += size as u64;
+    }
+    (sizes.len(), bytes)
 }
 
 /// The Parquet files of a source. A few that are partly read stay open, so that a later range continues within their

@@ -8,6 +8,7 @@ use super::Watched;
 use crate::connectors::parquet::{ColumnBuffers, ParquetWriter};
 use crate::connectors::source::ScanLimits;
 use crate::connectors::source::files::reconcile::ContentVerifier;
+use crate::connectors::source::scan::Block;
 use crate::language::job::SinkCompression;
 use crate::language::value::{Column, Type, Value};
 use crate::storage::file_index::FileStamp;
@@ -67,6 +68,30 @@ fn a_file_continues_under_any_name_codec_and_row_groups() {
     watched.put("c.parquet", encode(&spell(0..1001), 1001, SinkCompression::Zstd));
     watched.put("b.parquet", encode(&spell(1..1002), 1001, SinkCompression::Zstd));
     assert_eq!(watched.scan_rows(9999), "b.parquet 0..1001");
+}
+
+#[test]
+fn the_blocks_of_a_large_scan_cover_the_digests_of_small_ones() {
+    let texts = Vec::from_iter(spell(0..7).into_iter().cycle().take(105_000));
+    let content = encode(&texts, 35_000, SinkCompression::None);
+    let mut small = Watched::new("");
+    small.put("a.parquet", content.clone());
+    let mut digests = small.scan(60_000).unwrap().chunks.remove(0).data;
+    digests.extend(small.scan(60_000).unwrap().chunks.remove(0).data);
+
+    let mut large = Watched::new("");
+    large.put("a.parquet", content);
+    let chunk = large.scan(200_000).unwrap().chunks.remove(0);
+    assert_eq!(chunk.ends.last(), Some(&digests.len()));
+    assert_eq!(chunk.data, digests[..800_000]);
+
+    let blocks = [800_000..832_768, 832_768..840_000];
+    let blocks =
+        blocks.map(|bytes: Range<usize>| Block { crc: crc32fast::hash(&digests[bytes.clone()]), bytes });
+    assert_eq!(chunk.blocks, blocks);
+
+    let read_content = |watched: &Watched| watched.snapshot.as_ref().unwrap().changes[0].1.unwrap().content;
+    assert_eq!(read_content(&large), read_content(&small));
 }
 
 #[test]
