@@ -60,7 +60,26 @@ pub(crate) fn parse_plain_digits(text: &str) -> Option<i64> {
     if !(1..=18).contains(&text.len()) {
         return None;
     }
-    text.bytes().try_fold(0, |sum, byte| byte.is_ascii_digit().then(|| sum * 10 + i64::from(byte - b'0')))
+
+    let (head, rest) = match text.as_bytes().split_first_chunk() {
+        Some((eight, rest)) => (parse_eight_digits(*eight)?, rest),
+        None => (0, text.as_bytes()),
+    };
+    rest.iter().try_fold(head, |sum, byte| byte.is_ascii_digit().then(|| sum * 10 + i64::from(byte - b'0')))
+}
+
+/// Parses digits as one word: it joins neighbors to pairs, the pairs to fours, and those to the number.
+#[inline]
+fn parse_eight_digits(text: [u8; 8]) -> Option<i64> {
+    let digits = u64::from_le_bytes(text) ^ 0x3030_3030_3030_3030;
+    // Only 0 to 9 are below 16 both before and after adding 6.
+    if (digits | digits.wrapping_add(0x0606_0606_0606_0606)) & 0xf0f0_f0f0_f0f0_f0f0 != 0 {
+        return None;
+    }
+
+    let pairs = (digits * 10 + (digits >> 8)) & 0x00ff_00ff_00ff_00ff;
+    let fours = (pairs * 100 + (pairs >> 16)) & 0x0000_ffff_0000_ffff;
+    Some(((fours & 0xffff) * 10_000 + (fours >> 32)).cast_signed())
 }
 
 /// Splits `text` after its leading digits.
@@ -137,6 +156,19 @@ mod tests {
             assert_eq!(Type::Int.parse(text), None, "{text}");
         }
         assert_eq!(Type::Decimal.parse("1.500000000000000000"), Some(Value::Decimal(1_500_000)));
+    }
+
+    #[test]
+    fn plain_digits_are_checked_at_every_position() {
+        for digits in ["1234567", "99999999", "1699999200000", "009876543210123456"] {
+            for position in 0..digits.len() {
+                for character in (0..=u8::MAX).map(char::from) {
+                    let text = format!("{}{character}{}", &digits[..position], &digits[position + 1..]);
+                    let expected = text.parse::<i64>().ok().filter(|_| character.is_ascii_digit());
+                    assert_eq!(super::parse_plain_digits(&text), expected, "{text:?}");
+                }
+            }
+        }
     }
 
     proptest! {
