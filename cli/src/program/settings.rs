@@ -70,11 +70,7 @@ pub fn command_line() -> clap::Command {
 
 pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> {
     let command = command_line();
-    // This first pass only finds `--config`. The second pass applies the file and reports errors.
-    let first = command.clone().ignore_errors(true).try_get_matches_from(arguments);
-    let path = first.ok().and_then(|matches| matches.get_one::<PathBuf>("config").cloned());
-
-    let command = match path {
+    let command = match find_settings_file(&command, arguments) {
         None => command,
         Some(path) => {
             let file = read(&path).map_err(ParseError::File)?;
@@ -84,6 +80,18 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> 
     command
         .try_get_matches_from(arguments)
         .map_err(|error| ParseError::Usage(super::help::suggest_job_command(error, arguments)))
+}
+
+/// Parses only to find `--config`. The second pass applies the file and reports errors.
+fn find_settings_file(command: &clap::Command, arguments: &[OsString]) -> Option<PathBuf> {
+    // Copying the definition takes milliseconds, and most commands have no settings file.
+    let has_flag = arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--config"));
+    if !has_flag && std::env::var_os("TEPUI_CONFIG").is_none() {
+        return None;
+    }
+
+    let matches = command.clone().ignore_errors(true).try_get_matches_from(arguments).ok()?;
+    matches.get_one::<PathBuf>("config").cloned()
 }
 
 fn read(path: &PathBuf) -> anyhow::Result<toml::Table> {
