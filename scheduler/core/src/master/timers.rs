@@ -29,7 +29,7 @@ pub(crate) enum Timer {
     /// Proposes the open batch of reports.
     Reports,
     Allocation,
-    /// Offers the resources of tasks that have exited, without waiting for the allocation delay.
+    /// Allocates after a task's exit or for a new driver, without waiting for the allocation delay.
     EarlyAllocation,
     /// Wakes the queue of demands.
     Queue,

@@ -5,7 +5,7 @@ use tepui_proto::v1::allocator::inverse_offer_status::Status;
 use tepui_proto::v1::scheduler::{Call, call, call::Type, event};
 use tepui_proto::v1::{self, TaskState};
 
-use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::master::access::framework_subject;
 use crate::master::frameworks::calls::{UpdateError, admit_call, validate_framework_update};
 use crate::master::frameworks::session::{
@@ -207,8 +207,12 @@ impl Master {
             }
             Type::Message => self.on_framework_message(id, call.message.unwrap_or_default()),
             Type::Request => {
+                let is_first = !self.queue.is_requester(id);
                 if self.queue.on_request(&self.cx, &mut self.out, id, call.request.unwrap_or_default()) {
                     self.cx.allocator.set_requester(id, true);
+                    if is_first && id.as_str().starts_with(DRIVER_FRAMEWORK_PREFIX) {
+                        self.arm_startup_allocation();
+                    }
                 }
             }
             Type::AcceptInverseOffers => {

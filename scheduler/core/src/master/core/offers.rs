@@ -59,10 +59,20 @@ impl Master {
     ///
     /// This only changes when the allocator runs. The resources go to whichever framework is first in its order.
     pub(super) fn arm_early_allocation(&mut self, framework: &FrameworkId) {
-        let delay_ms = self.cx.agents.len() as u64 / AGENTS_PER_EARLY_DELAY_MS;
-        if self.queue.is_requester(framework)
-            && delay_ms < self.cx.config.allocation_delay_ms
-            && !self.out.timers.is_armed(&Timer::EarlyAllocation)
+        if self.queue.is_requester(framework) {
+            self.arm_early_timer(0);
+        }
+    }
+
+    /// Schedules an early allocation for a new driver, or for its first tasks. A short job would otherwise wait for the
+    /// allocation delay twice. The inputs that arrive together still share it.
+    pub(super) fn arm_startup_allocation(&mut self) {
+        self.arm_early_timer(1);
+    }
+
+    fn arm_early_timer(&mut self, min_delay_ms: u64) {
+        let delay_ms = min_delay_ms.max(self.cx.agents.len() as u64 / AGENTS_PER_EARLY_DELAY_MS);
+        if delay_ms < self.cx.config.allocation_delay_ms && !self.out.timers.is_armed(&Timer::EarlyAllocation)
         {
             self.out.timers.arm(self.cx.now.cluster_ms + delay_ms, Timer::EarlyAllocation);
         }

@@ -77,6 +77,9 @@ impl Master {
             Pending::Reports(batch) => self.on_reports_applied(batch),
             Pending::Supervisor(tag) => {
                 self.with_supervisor(|supervisor, cx| supervisor.on_outcome(cx, tag, &outcome));
+                if matches!(outcome, Outcome::Submitted { created: true, .. }) {
+                    self.arm_startup_allocation();
+                }
             }
             Pending::FeatureLevel => request_volume_confirmations(&self.cx, &mut self.out),
             Pending::Tick | Pending::FrameworkDisconnect | Pending::Kill => {}

@@ -1,6 +1,9 @@
 //! Tests of driver launches, exits and restarts under a single leader.
 
+use tepui_proto::tepui::sharing::Demand;
+
 use super::*;
+use crate::testing::resources;
 
 #[test]
 fn a_driver_is_launched_runs_and_finishes() {
@@ -16,6 +19,34 @@ fn a_driver_is_launched_runs_and_finishes() {
     assert_eq!((driver.restarts(), driver.attempts.len()), (0, 1));
     assert_eq!(driver.attempts[0].state(), TaskState::TaskFinished);
     fixture.assert_no_launch(&agent, 100_000);
+}
+
+#[test]
+fn a_new_driver_and_its_first_demand_do_not_wait_for_the_allocation_delay() {
+    let mut fixture = Fixture::new();
+    let mut agent = fixture.harness.agent("cpus:4;mem:1024");
+    fixture.harness.advance(100);
+
+    fixture.submit(spec_with(Policy::OnFailure));
+    fixture.harness.advance(1);
+    assert_eq!(fixture.state(), DriverState::DriverStaging);
+
+    let launched = fixture.take_launch(&mut agent);
+    fixture.report(&mut agent, &launched, TaskState::TaskRunning);
+    let peer = fixture.subscribe(&launched);
+
+    let demand = Demand { name: Some("executor".to_owned()), count: Some(1), ..Demand::default() };
+    let request =
+        v1::Request { resources: resources("cpus:1"), tepui_demand: Some(demand), ..Default::default() };
+    let call = v1::scheduler::Call {
+        r#type: Some(v1::scheduler::call::Type::Request as i32),
+        request: Some(v1::scheduler::call::Request { requests: vec![request] }),
+        ..Default::default()
+    };
+    assert_eq!(fixture.harness.send_call(&peer, call), Some(Reply::Accepted));
+
+    fixture.harness.advance(1);
+    assert!(fixture.harness.events(&peer).iter().any(|event| event.offers.is_some()));
 }
 
 #[test]
