@@ -13,6 +13,7 @@
 //! environment.rs   the environment of drivers and executors
 //!   compressed_job.rs  a large job file in it
 //! fail_point.rs    injects faults at the named points of crash tests
+//! wake_filter.rs   polls a branch of `select!` only if it was woken
 //! ```
 
 pub(crate) mod batch;
@@ -26,4 +27,5 @@ pub(crate) mod program;
 pub(crate) mod python;
 pub mod receiver;
 pub mod savepoint;
+mod wake_filter;
 pub(crate) mod wire;

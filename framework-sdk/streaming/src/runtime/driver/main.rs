@@ -34,6 +34,7 @@ use crate::runtime::environment::{self, DriverOptions};
 use crate::runtime::fail_point::FailPoint;
 use crate::runtime::program::Program;
 use crate::runtime::receiver::run_registrar;
+use crate::runtime::wake_filter::WakeFilter;
 use crate::storage::Disk;
 use crate::storage::backends::cluster::{
     ClusterAccess, ClusterStorage, OUTPUT_DIR, RetentionRule, STATE_DIR,
@@ -194,7 +195,8 @@ pub(super) async fn run(
     let stalls = engine.stalls();
     waits().record_step(Some(RECOVERY_TIMEOUT));
     let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
-    let mut lease = pin!(keep_lease_and_report(job, lease, &stalls, store()?, environment.generation, probe));
+    let lease = keep_lease_and_report(job, lease, &stalls, store()?, environment.generation, probe);
+    let mut lease = pin!(WakeFilter::new(lease));
 
     let register = store()?;
     let missing_dir = tokio::select! {
@@ -272,14 +274,15 @@ pub(super) async fn run(
     let framework = if has_links { framework.with_remote_agents() } else { framework };
     let finished = CancellationToken::new();
     let saving = Box::pin(save_tail_early(&tail, &register, &finished));
-    let scheduling = pin!(schedule(framework, subscription, events, finished.clone(), saving));
+    let scheduling =
+        pin!(WakeFilter::new(schedule(framework, subscription, events, finished.clone(), saving)));
 
     let roster_store = store()?;
-    let registrar = Box::pin(run_registrar(job, &roster_store, own_ip, stalls.problems().clone()));
+    let registrar = WakeFilter::new(run_registrar(job, &roster_store, own_ip, stalls.problems().clone()));
     tokio::select! {
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
-        never = Box::pin(observe_peers(job, &connected, waits())), if has_links => match never {},
+        never = WakeFilter::new(observe_peers(job, &connected, waits())), if has_links => match never {},
     }
 }
 
@@ -335,7 +338,7 @@ async fn run_with_executors(
     finished: &CancellationToken,
     probe: FailPoint,
 ) -> u8 {
-    let mut listening = pin!(listener.run());
+    let mut listening = WakeFilter::new(listener.run());
     let result = tokio::select! {
         result = engine.run_until(wait_for_termination(job), TERMINATION_GRACE) => match result {
             Some(result) => result,
