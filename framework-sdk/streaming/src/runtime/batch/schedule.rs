@@ -45,6 +45,10 @@ const LOG_BUDGET: f64 = 400.0;
 /// The average number of commits in flight, above which they add none either. Such commits share their syncs.
 const CONCURRENT_COMMITS: f64 = 4.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for a job whose input is so sparse that its gap hardly matters.
+const SPARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The input is sparse if the batches are on average this many gaps apart.
+const SPARSE_GAPS: u32 = 8;
 /// The gap is at least this many commits long, or one less after a batch of a single write. Unlike the budget, this
 /// reacts within a few batches.
 const COMMITS_PER_GAP: u32 = 3;
@@ -159,8 +163,7 @@ impl Schedule {
 
     /// Returns whether [`Self::record_log`] is due.
     pub(crate) fn needs_log_sample(&self, now: Instant) -> bool {
-        let is_due = |sample: LogSample| now >= sample.at + LOG_SAMPLE_INTERVAL;
-        self.pace.as_ref().is_some_and(|pace| pace.sample.is_none_or(is_due))
+        self.pace.as_ref().is_some_and(|pace| pace.needs_sample(now))
     }
 
     pub(crate) fn record_log(&mut self, sample: LogSample) {
@@ -216,6 +219,8 @@ impl Schedule {
 struct AdaptivePace {
     max_gap: Duration,
     sample: Option<LogSample>,
+    /// The sum of the gaps since that sample.
+    paced_time: Duration,
     /// The gap that keeps all such jobs together within [`LOG_BUDGET`].
     shared_gap: Duration,
     /// Moving average.
@@ -226,13 +231,30 @@ struct AdaptivePace {
 
 impl AdaptivePace {
     fn new(max_gap: Duration, now: Instant) -> Self {
-        Self { max_gap, sample: None, shared_gap: MIN_GAP, commit_time: Duration::ZERO, letters_end_at: now }
+        Self {
+            max_gap,
+            sample: None,
+            paced_time: Duration::ZERO,
+            shared_gap: MIN_GAP,
+            commit_time: Duration::ZERO,
+            letters_end_at: now,
+        }
+    }
+
+    fn needs_sample(&self, now: Instant) -> bool {
+        let Some(sample) = self.sample else { return true };
+
+        let age = now - sample.at;
+        let is_sparse = self.paced_time < age / SPARSE_GAPS;
+        let interval = if is_sparse { SPARSE_SAMPLE_INTERVAL } else { LOG_SAMPLE_INTERVAL };
+        age >= interval
     }
 
     /// Each job adds the time that the budget needs for what is written during its gap. All jobs see the same rate, so
     /// they converge on the same gap without coordination: 10 ms, and 5 ms more for each busy job. If a job left out
     /// its own entries, a fast one would see a lower rate and stay fast.
     fn record_log(&mut self, sample: LogSample) {
+        self.paced_time = Duration::ZERO;
         let Some(before) = self.sample.replace(sample) else { return };
         let Some((index, index_before)) = sample.index.zip(before.index) else { return };
 
@@ -259,8 +281,10 @@ impl AdaptivePace {
         let by_sink = if cost.has_temporary_table { TEMPORARY_TABLE_GAP } else { Duration::ZERO };
         let commits = if cost.is_single_write { COMMITS_PER_GAP - 1 } else { COMMITS_PER_GAP };
         let by_log = self.shared_gap.max(self.commit_time * commits);
-        let gap = by_log.max(by_state).max(by_letters).max(by_sink);
-        started_at + gap.min(self.max_gap)
+        let gap = by_log.max(by_state).max(by_letters).max(by_sink).min(self.max_gap);
+
+        self.paced_time += gap;
+        started_at + gap
     }
 }
 

@@ -238,6 +238,22 @@ fn share_log(count: u32, other_rate: u64, commit_time: Duration) -> (Vec<Duratio
 }
 
 #[test]
+fn a_job_with_sparse_input_samples_the_log_less_often() {
+    for (pause, expected) in [(ms(20), SECOND), (ms(250), SECOND * 5)] {
+        let zero = Instant::now();
+        let mut schedule = Schedule::new(SECOND, true, zero);
+        schedule.record_log(LogSample { at: zero, index: Some(0) });
+
+        let mut at = zero;
+        while !schedule.needs_log_sample(at) {
+            schedule.record_batch(at, BatchCost::default());
+            at += pause;
+        }
+        assert_eq!(at - zero, expected);
+    }
+}
+
+#[test]
 fn busy_jobs_share_the_budget_of_the_log_equally() {
     for (count, other_rate, gap_ms, rate) in [
         (1, 0, 15, 133),
