@@ -12,6 +12,7 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::{discovery, role};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::{AgentId, FrameworkId, TaskKey};
+use tepui_scheduler_core::master::view::changed_registers;
 use tepui_scheduler_core::registry::{DriverRecord, RegisterRecord};
 
 /// Maximum number of services, instances and ports of one top-level role, and of the cluster. Every agent holds them.
@@ -64,6 +65,17 @@ struct Candidate<'a> {
     /// The latest generation of the driver that wrote a page, while the pages are the source of `service`.
     page_generation: Option<u64>,
     service: ZoneService,
+}
+
+/// Returns whether the registries agree in all that [`build_zone`] reads. Most entries only commit a stream's batch.
+pub(super) fn has_same_inputs(before: &Registry, after: &Registry) -> bool {
+    let is_service = |key: &str| key.starts_with(dns::KEY_PREFIX) || key.starts_with(discovery::KEY_PREFIX);
+
+    before.drivers.ptr_eq(&after.drivers)
+        && before.frameworks.ptr_eq(&after.frameworks)
+        && before.tasks.ptr_eq(&after.tasks)
+        && before.agents.ptr_eq(&after.agents)
+        && !changed_registers(before, after).any(|register| is_service(&register.key))
 }
 
 /// Builds the zone from one state of the registry.
@@ -257,4 +269,23 @@ fn find_serving_agent<'a>(
         matches!(task.state(), TaskState::TaskStaging | TaskState::TaskStarting | TaskState::TaskRunning);
     let is_reachable = task.unreachable_wall_ms.is_none() && !registry.is_agent_silent(&task.agent);
     (is_live && is_reachable && !task.kill_requested).then_some(&task.agent)
+}
+
+#[cfg(test)]
+mod tests {
+    use tepui_scheduler_core::registry::RegisterKey;
+
+    use super::*;
+
+    #[test]
+    fn only_the_registers_of_services_are_inputs() {
+        let before = Registry::default();
+        for (key, is_same) in [("stream", true), ("tepui.dns.web", false), ("tepui.endpoints.web", false)] {
+            let mut after = before.clone();
+            after.registers.insert(RegisterKey { scope: "a".into(), key: key.into() }, Arc::default());
+
+            assert_eq!(has_same_inputs(&before, &after), is_same, "{key} was written");
+            assert_eq!(has_same_inputs(&after, &before), is_same, "{key} was deleted");
+        }
+    }
 }

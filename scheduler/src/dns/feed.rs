@@ -16,7 +16,7 @@ use tepui_scheduler_core::Registry;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::build::{BuiltZone, OmissionCause, OmittedService, build_zone};
+use super::build::{BuiltZone, OmissionCause, OmittedService, build_zone, has_same_inputs};
 use crate::replication::applied_state::AppliedState;
 use crate::replication::role::Role;
 
@@ -71,11 +71,12 @@ impl ZoneFeed {
     ) {
         let is_serving = |role: &Role| matches!(role, Role::Serving { .. });
         while role.wait_for(is_serving).await.is_ok() {
-            let mut built_index = None;
+            let mut checked: Option<Registry> = None;
             while is_serving(&role.borrow()) {
                 let latest = applied_state.latest();
                 let mut pause = Duration::ZERO;
-                if built_index.replace(latest.applied_index) != Some(latest.applied_index) {
+                let previous = checked.replace(latest.registry.clone());
+                if previous.is_none_or(|previous| !has_same_inputs(&previous, &latest.registry)) {
                     let feed = self.clone();
                     let registry = latest.registry.clone();
                     let building = tokio::task::spawn_blocking(move || feed.rebuild(&registry));

@@ -13,7 +13,7 @@ use tepui_proto::v1::master_info::{Capability, capability};
 
 use super::local_view::LocalView;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
-use crate::registry::{AgentRecord, FrameworkRecord, LeaderRecord, Registry, TaskRow};
+use crate::registry::{AgentRecord, FrameworkRecord, LeaderRecord, RegisterKey, Registry, TaskRow};
 use crate::status::time_info;
 
 /// The optional Mesos master capabilities that Tepui advertises.
@@ -278,6 +278,14 @@ pub fn changed_tasks<'a>(before: &'a Registry, after: &'a Registry) -> impl Iter
 /// Returns the agents that differ between two registries.
 pub fn changed_agents<'a>(before: &'a Registry, after: &'a Registry) -> impl Iterator<Item = &'a AgentId> {
     crate::registry::changed_keys(&before.agents, &after.agents)
+}
+
+/// Returns the registers that differ between two registries.
+pub fn changed_registers<'a>(
+    before: &'a Registry,
+    after: &'a Registry,
+) -> impl Iterator<Item = &'a RegisterKey> {
+    crate::registry::changed_keys(&before.registers, &after.registers)
 }
 
 fn task_of(row: &TaskRow) -> Option<v1::Task> {
