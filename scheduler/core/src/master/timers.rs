@@ -70,6 +70,7 @@ impl Timer {
                     | Self::Judge
                     | Self::IdClaim(_)
                     | Self::Queue
+                    | Self::Supervisor
                     | Self::Fleet(_)
                     | Self::Operation(_)
             )
@@ -169,5 +170,21 @@ impl Timers {
     /// Returns whether a framework or agent deadline is armed, so that the registry's cluster time must keep advancing.
     pub(super) fn deadlines_armed(&self) -> bool {
         self.deadlines > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each outdated timer would review all drivers and arm another, so their number would only grow.
+    #[test]
+    fn a_renewed_lease_moves_the_supervisors_timer() {
+        let mut timers = Timers::default();
+        timers.arm(10_000, Timer::Supervisor);
+        timers.arm(10_500, Timer::Supervisor);
+
+        assert_eq!(timers.due_by(u64::MAX), 1);
+        assert_eq!(timers.next_ms(), Some(10_500));
     }
 }
