@@ -14,6 +14,8 @@ use super::RetentionRule;
 
 /// How long a call of a job's process retries before its caller reports the wait.
 const JOB_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// On a smaller host, a second worker would mostly cost memory, in every driver and executor.
+const MIN_CPUS_FOR_TWO_WORKERS: usize = 5;
 
 /// The checkpoint store of one job.
 pub(super) trait CheckpointStore: Send + Sync {
@@ -148,8 +150,11 @@ pub(crate) fn block_on<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<T> {
     static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
-    let start =
-        || Builder::new_multi_thread().worker_threads(2).thread_name("checkpoint").enable_all().build();
+    let start = || {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let workers = if cpus < MIN_CPUS_FOR_TWO_WORKERS { 1 } else { 2 };
+        Builder::new_multi_thread().worker_threads(workers).thread_name("checkpoint").enable_all().build()
+    };
     let runtime = RUNTIME.get_or_init(start).as_ref().map_err(io::Error::other)?;
 
     let (sender, receiver) = mpsc::sync_channel(1);
