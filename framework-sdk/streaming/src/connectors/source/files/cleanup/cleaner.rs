@@ -208,8 +208,21 @@ impl SourceCleaner {
         }
 
         let is_unverified = |entry: &TrackedFile| entry.stamp.provisional && !entry.is_copy;
-        let is_busy = self.has_round() || self.audit.is_in_pass();
-        finite && (is_busy || index.present().any(|(_, entry)| is_unverified(entry)))
+        if !finite || self.has_round() || index.present().any(|(_, entry)| is_unverified(entry)) {
+            return finite;
+        }
+
+        // The only pass of a finite job comes last, so that it covers the files of this run.
+        self.advance_audit(instant);
+        self.audit.is_in_pass()
+    }
+
+    fn advance_audit(&mut self, now: Instant) {
+        if self.dir.bucket.is_none()
+            && let Some(archive) = self.dir.archive_path()
+        {
+            self.audit.advance(&archive.join(&self.job), self.source.finite, now);
+        }
     }
 
     /// Moves due files into the round. An open file waits for a later survey, for which a finite job has no time.
@@ -237,10 +250,8 @@ impl SourceCleaner {
     /// Finds the files that are due.
     fn survey(&mut self, index: &FileIndex, delay: Duration, instant: Instant, now: SystemTime) {
         self.settle_claims();
-        if self.dir.bucket.is_none()
-            && let Some(archive) = self.dir.archive_path()
-        {
-            self.audit.advance(&archive.join(&self.job), self.source.finite, instant);
+        if !self.source.finite {
+            self.advance_audit(instant);
         }
         self.failed.retain(|name| index.get(name).is_some());
 
