@@ -77,7 +77,7 @@ impl ArchiveAudit {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let is_relevant = if depth + 1 == MANIFEST_DEPTH {
-                entry.file_name().to_string_lossy().starts_with(MANIFEST_PREFIX)
+                is_manifest(&entry.file_name().to_string_lossy())
             } else {
                 entry.file_type()?.is_dir()
             };
@@ -105,6 +105,11 @@ impl ArchiveAudit {
     }
 }
 
+/// A user who compresses old days gives their manifests an extension too.
+fn is_manifest(name: &str) -> bool {
+    name.strip_prefix(MANIFEST_PREFIX).is_some_and(|id| !id.contains('.'))
+}
+
 fn has_changed(path: &Path, size: u64) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Err(error) if is_dangling(&error) => Ok(false),
@@ -125,6 +130,7 @@ mod tests {
         for (name, text) in [(".sizes-1", manifest), (".sizes-2", "{"), ("same", "1"), ("sub/grown", "12")] {
             fs::write(round.join(name), text).unwrap();
         }
+        fs::write(round.join(".sizes-0.gz"), "compressed").unwrap();
 
         let mut audit = ArchiveAudit::default();
         audit.advance(root.path(), false, Instant::now());
