@@ -42,8 +42,6 @@ const STEADY_QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 400.0;
-/// The average number of commits in flight, above which they add none either. Such commits share their syncs.
-const CONCURRENT_COMMITS: f64 = 4.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a job whose input is so sparse that its gap hardly matters.
 const SPARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -261,8 +259,8 @@ impl AdaptivePace {
         let entries = index.saturating_sub(index_before);
         let rate = entries as f64 / (sample.at - before.at).max(MIN_GAP).as_secs_f64();
 
-        // Slow or loaded masters have a smaller budget.
-        let entry_seconds = (self.commit_time.as_secs_f64() / CONCURRENT_COMMITS).max(1.0 / LOG_BUDGET);
+        // Slow or loaded masters have a smaller budget: on average, at most one write is in flight.
+        let entry_seconds = self.commit_time.as_secs_f64().max(1.0 / LOG_BUDGET);
         let seconds = MIN_GAP.as_secs_f64() + self.shared_gap.as_secs_f64() * rate * entry_seconds;
         self.shared_gap = Duration::from_secs_f64(seconds.min(self.max_gap.as_secs_f64()));
     }
