@@ -323,6 +323,11 @@ impl TaskRow {
         TaskStatus::decode(status?).ok()
     }
 
+    /// Decodes only the task's statuses, oldest first.
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = TaskStatus> {
+        messages(task_in(&self.packed), of_task::STATUSES).filter_map(|bytes| TaskStatus::decode(bytes).ok())
+    }
+
     /// Returns the encoded task, and the encoded last status if the task has no statuses. For callers that render tasks
     /// without decoding them.
     pub fn encoded_parts(&self) -> Option<(&[u8], Option<&[u8]>)> {
@@ -350,6 +355,17 @@ impl TaskRow {
     /// Returns the encoding of each of the task's resources.
     pub(super) fn resources(&self) -> impl Iterator<Item = &[u8]> {
         messages(task_in(&self.packed), of_task::RESOURCES)
+    }
+
+    /// Compares the encodings of two tasks' resources and labels.
+    pub(crate) fn has_same_resources_and_labels(&self, other: &TaskRow) -> bool {
+        self.resource_and_label_fields().eq(other.resource_and_label_fields())
+    }
+
+    fn resource_and_label_fields(&self) -> impl Iterator<Item = &[u8]> {
+        fields(task_in(&self.packed))
+            .filter(|(number, _)| matches!(*number, of_task::RESOURCES | of_task::LABELS))
+            .map(|(_, value)| value.field)
     }
 
     pub fn key(&self) -> TaskKey {

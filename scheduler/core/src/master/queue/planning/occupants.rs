@@ -62,26 +62,18 @@ pub(super) struct TaskFacts {
 }
 
 impl TaskFacts {
-    /// `known` is an earlier reading of the same launch.
-    pub(super) fn read(row: &Arc<TaskRow>, known: Option<&TaskFacts>, now: Now) -> Self {
+    /// `known` is an earlier reading of the same launch, and `neighbor` one of any task. Either may spare the decoding.
+    pub(super) fn read(row: &Arc<TaskRow>, known: Option<&Self>, neighbor: Option<&Self>, now: Now) -> Self {
         // A health check replaces the status from which the start is read, so the first reading is kept.
-        let known_start_ms = known.and_then(|known| known.started_ms);
-        // Nothing else changes within a launch. Number 0 stands for any unknown one.
-        if let Some(known) = known
-            && known_start_ms.is_some()
-            && row.launch_seq != 0
+        let started_ms = known.and_then(|known| known.started_ms).or_else(|| read_start(row, now));
+        if let Some(similar) = known.or(neighbor)
+            && row.has_same_resources_and_labels(&similar.row)
         {
-            return Self { row: row.clone(), ..known.clone() };
+            return Self { row: row.clone(), started_ms, ..similar.clone() };
         }
 
         let task = row.decode().task.unwrap_or_default();
         let resources = unallocated(&task.resources);
-
-        let running = task.statuses.iter().find(|status| status.state() == TaskState::TaskRunning);
-        let age_ms =
-            running.map(|status| wall_ms_of(status).map_or(0, |wall_ms| now.wall_ms.saturating_sub(wall_ms)));
-        let started_ms = known_start_ms.or(age_ms.map(|age_ms| time_before(now.cluster_ms, age_ms)));
-
         Self {
             row: row.clone(),
             role: role_of(&task.resources),
@@ -126,6 +118,13 @@ impl TaskFacts {
             || mutant!("evicts-unwilling");
         is_willing && !self.is_driver() && !self.has_volume
     }
+}
+
+/// Returns the cluster time at which a task began to run, if it has.
+fn read_start(row: &TaskRow, now: Now) -> Option<i64> {
+    let running = row.statuses().find(|status| status.state() == TaskState::TaskRunning)?;
+    let age_ms = wall_ms_of(&running).map_or(0, |wall_ms| now.wall_ms.saturating_sub(wall_ms));
+    Some(time_before(now.cluster_ms, age_ms))
 }
 
 /// Resources of an agent that are in use or promised.

@@ -124,18 +124,43 @@ impl AgentTasks {
 
         let before = std::mem::replace(&mut self.rows, rows.clone());
         let mut count = 0;
+        let mut neighbor: Option<Arc<TaskFacts>> = None;
         for key in changed_keys(&before, rows) {
-            let known = self.remove(key);
-            if let Some(row) = rows.get(key)
-                && !row.state().is_terminal()
-                && row.unreachable_wall_ms.is_none()
-            {
-                let known = known.filter(|known| known.row.launch_seq == row.launch_seq);
-                self.insert(Arc::new(TaskFacts::read(row, known.as_deref(), now)));
-                count += 1;
-            }
+            let live =
+                rows.get(key).filter(|row| !row.state().is_terminal() && row.unreachable_wall_ms.is_none());
+            let Some(row) = live else {
+                self.remove(key);
+                continue;
+            };
+
+            neighbor = Some(self.update(row, neighbor.as_deref(), now));
+            count += 1;
         }
         count
+    }
+
+    /// Reads a new or changed task. The steps of a launch leave the sums alone.
+    fn update(&mut self, row: &Arc<TaskRow>, neighbor: Option<&TaskFacts>, now: Now) -> Arc<TaskFacts> {
+        let Some(stored) = self.facts.get_mut(&row.key) else {
+            let task = Arc::new(TaskFacts::read(row, None, neighbor, now));
+            self.insert(task.clone());
+            return task;
+        };
+
+        let is_same_launch = stored.row.launch_seq == row.launch_seq;
+        let task = Arc::new(TaskFacts::read(row, is_same_launch.then_some(&**stored), neighbor, now));
+        if !TaskSums::count_alike(stored, &task, self.summed_at_ms) {
+            self.remove(&row.key);
+            self.insert(task.clone());
+            return task;
+        }
+
+        let earlier = std::mem::replace(stored, task.clone());
+        if earlier.ages_at_ms() != task.ages_at_ms() {
+            self.stop_aging(&earlier);
+            self.start_aging(&task);
+        }
+        task
     }
 
     fn advance(&mut self, now_ms: u64) {
@@ -153,24 +178,31 @@ impl AgentTasks {
         let key = task.row.key.clone();
         if task.is_summable() {
             self.sums.add(&task, self.summed_at_ms);
-            if let Some(at_ms) = task.ages_at_ms().filter(|at_ms| *at_ms > self.summed_at_ms) {
-                self.aging.insert((at_ms, key.clone()));
-            }
+            self.start_aging(&task);
         } else {
             self.unsummed.insert(key.clone(), task.clone());
         }
         self.facts.insert(key, task);
     }
 
-    fn remove(&mut self, key: &TaskKey) -> Option<Arc<TaskFacts>> {
-        let task = self.facts.remove(key)?;
+    fn remove(&mut self, key: &TaskKey) {
+        let Some(task) = self.facts.remove(key) else { return };
         if self.unsummed.remove(key).is_none() {
             self.sums.subtract(&task, self.summed_at_ms);
-            if let Some(at_ms) = task.ages_at_ms() {
-                self.aging.remove(&(at_ms, key.clone()));
-            }
+            self.stop_aging(&task);
         }
-        Some(task)
+    }
+
+    fn start_aging(&mut self, task: &TaskFacts) {
+        if let Some(at_ms) = task.ages_at_ms().filter(|at_ms| *at_ms > self.summed_at_ms) {
+            self.aging.insert((at_ms, task.row.key.clone()));
+        }
+    }
+
+    fn stop_aging(&mut self, task: &TaskFacts) {
+        if let Some(at_ms) = task.ages_at_ms() {
+            self.aging.remove(&(at_ms, task.row.key.clone()));
+        }
     }
 
     /// Lists the tasks as occupants, without those whose end is reported but not committed.
@@ -211,6 +243,15 @@ impl AgentTasks {
 }
 
 impl TaskSums {
+    /// Returns whether two tasks add the same resources to the same sum.
+    fn count_alike(left: &TaskFacts, right: &TaskFacts, now_ms: u64) -> bool {
+        left.is_summable()
+            && right.is_summable()
+            && left.ending_at(now_ms) == right.ending_at(now_ms)
+            && left.role == right.role
+            && left.resources == right.resources
+    }
+
     fn add(&mut self, task: &TaskFacts, now_ms: u64) {
         *self.0.entry((task.ending_at(now_ms), task.role.clone())).or_default() += &task.resources;
     }
@@ -244,7 +285,7 @@ mod tests {
     /// The number decides the task's kind and resources.
     fn build_row(number: u64, state: TaskState) -> Arc<TaskRow> {
         let ports = if number < 4 { ";ports:[1-2]" } else { "" };
-        let mut info = testing::task(&number.to_string(), &format!("cpus:{}{ports}", number + 1));
+        let mut info = testing::task(&number.to_string(), &format!("cpus:{}{ports}", number % 21 + 1));
         let mut limited = TaskTraits::new(Workload::Batch);
         limited.time_limit_ms = Some(900_000);
         match number % 5 {
@@ -271,6 +312,22 @@ mod tests {
         Arc::new(TaskRecord { task: Some(task), launch_seq: state as u64, ..Default::default() }.into())
     }
 
+    #[test]
+    fn a_neighbor_does_not_change_the_reading_of_a_task() {
+        let now = Now { cluster_ms: 5_000, wall_ms: 5_000 };
+        let describe = |task: TaskFacts| (task.row.key(), task.ending_at(0), task.started_ms, task.resources);
+
+        for other in 0..20 {
+            let neighbor = TaskFacts::read(&build_row(other, TaskState::TaskRunning), None, None, now);
+            // These have the neighbor's labels, its CPUs, and both.
+            for number in [other + 5, other + 21, other + 105] {
+                let row = build_row(number, TaskState::TaskStaging);
+                let alone = TaskFacts::read(&row, None, None, now);
+                assert_eq!(describe(TaskFacts::read(&row, None, Some(&neighbor), now)), describe(alone));
+            }
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: scale(16, 200), failure_persistence: None, ..Default::default() })]
 
@@ -290,7 +347,7 @@ mod tests {
 
                 let mut expected: BTreeMap<Ending, Resources> = BTreeMap::new();
                 for row in rows.values().filter(|row| !row.state().is_terminal() && row.key != ended) {
-                    let task = TaskFacts::read(row, None, now);
+                    let task = TaskFacts::read(row, None, None, now);
                     let is_leaving = leaving.contains(&row.key);
                     let ending = if is_leaving { Ending::Leaving } else { task.ending_at(now.cluster_ms) };
                     *expected.entry(ending).or_default() += &task.resources;
