@@ -59,6 +59,9 @@ struct LoadedCluster {
     cluster: InProcessCluster,
     /// Offers that have had no response yet, each with its framework.
     held: BTreeMap<OfferId, (usize, v1::Offer)>,
+    demands_per_framework: usize,
+    /// Number of demands that have ever been stated.
+    stated: usize,
     launched: u64,
     running: u64,
     /// Time in the core by which the clock has not advanced yet.
@@ -146,6 +149,8 @@ impl LoadedCluster {
             scenario,
             cluster,
             held: BTreeMap::new(),
+            demands_per_framework: demands / scenario.frameworks,
+            stated: 0,
             launched: 0,
             running: 0,
             clock_debt: Duration::ZERO,
@@ -160,16 +165,25 @@ impl LoadedCluster {
         }
         loaded.step()?;
 
-        let per_framework = demands / scenario.frameworks;
         for framework in 1..=scenario.frameworks {
-            let numbers = (framework - 1) * per_framework..framework * per_framework;
-            let requests = numbers.map(|number| build_request(number, agent_cpus, scenario.agents)).collect();
-            let request = Some(call::Request { requests });
-            loaded.cluster.send(framework, Call { request, ..build_call(call::Type::Request) });
+            loaded.state_demands(framework)?;
         }
 
         loaded.wait(WARM_UP_MS)?;
         Ok(loaded)
+    }
+
+    /// Replaces the framework's demands with new ones.
+    fn state_demands(&mut self, framework: usize) -> anyhow::Result<()> {
+        let agents = self.scenario.agents;
+        let agent_cpus = Resources::parse(self.scenario.agent_resources)?.scalar("cpus").to_f64();
+        let numbers = self.stated..self.stated + self.demands_per_framework;
+        self.stated = numbers.end;
+
+        let requests = numbers.map(|number| build_request(number, agent_cpus, agents)).collect();
+        let request = Some(call::Request { requests });
+        self.cluster.send(framework, Call { request, ..build_call(call::Type::Request) });
+        Ok(())
     }
 
     fn subscribe(&mut self, framework: usize) {
@@ -225,6 +239,11 @@ impl LoadedCluster {
         self.cluster.load = CoreLoad::default();
         let running_before = self.running;
         let deadline_ms = self.cluster.now_ms() + ROUND_TIMEOUT_MS;
+
+        // Declined offers change nothing in the queue, so without this the round would have no pass.
+        if self.scenario.activity == Activity::Offers {
+            self.state_demands(self.scenario.frameworks)?;
+        }
 
         let mut done = 0;
         while done < self.scenario.round_size {

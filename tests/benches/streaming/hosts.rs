@@ -59,7 +59,7 @@ pub(crate) fn power_cuts(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         }
 
         let what = format!("power cut of {roles:?} to the commit of a record sent after it");
-        figures.push(Figure::of("power-cuts", &what, "s", "p50 <= 3, max <= 5", commits));
+        figures.push(Figure::of("power-cuts", &what, "s", "p50 <= 1.2, max <= 5", commits));
         figures.push(Figure::of(
             "power-cuts",
             &format!("{roles:?}: the sender's longest wait"),

@@ -89,7 +89,7 @@ const WORKLOADS: [Workload; 11] = [
     Workload { name: "gzip-csv", format: Format::Gzip, query: Query::Window, target: "<= 1.5" },
     Workload { name: "wide-json", format: Format::WideJson, query: Query::Window, target: "<= 2" },
     Workload { name: "access-log", format: Format::AccessLog, query: Query::Window, target: "" },
-    Workload { name: "parquet-in", format: Format::Parquet, query: Query::Window, target: "<= 6" },
+    Workload { name: "parquet-in", format: Format::Parquet, query: Query::Window, target: "<= 2.5" },
     Workload { name: "json-to-parquet", format: Format::Json, query: Query::ToParquet, target: "<= 1.5" },
 ];
 
