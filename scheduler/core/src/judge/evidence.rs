@@ -51,6 +51,8 @@ pub(super) struct ReportedWait {
     pub(super) cause: Cause,
     pub(super) waited_ms: u64,
     pub(super) first_seen_ms: u64,
+    /// When the awaited agent returned from an outage. `waited_ms` counts from then.
+    restarted_ms: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -94,6 +96,23 @@ impl Evidence {
     /// Forgets that an agent's disk was slow, because the cause was its own and not a load on all hosts.
     pub(super) fn forget_slow_disk(&mut self, agent: &AgentId) {
         self.slow_disks.remove(agent);
+    }
+
+    /// Lets the waits for an agent count from now. Each restarts only once, so that an agent cannot escape a verdict
+    /// by returning again and again without ever being reached.
+    pub(super) fn restart_waits_for(&mut self, now_ms: u64, agent: &AgentId) {
+        let subject = to_subject(agent);
+        for report in self.agents.values_mut().chain(self.drivers.values_mut()) {
+            if let Some(wait) = report.waits.get_mut(&subject).filter(|wait| wait.restarted_ms.is_none()) {
+                wait.restarted_ms = Some(now_ms);
+                wait.waited_ms = 0;
+            }
+        }
+    }
+
+    pub(super) fn collect_awaited_agents(&self) -> BTreeSet<AgentId> {
+        let reports = self.agents.values().chain(self.drivers.values());
+        reports.flat_map(Report::list_awaited_agents).collect()
     }
 
     pub(super) fn has_waits(&self) -> bool {
@@ -179,9 +198,13 @@ impl Report {
         for wait in observation.waits.iter().take(MAX_TARGETS) {
             let Some(subject) = wait.target.as_ref().and_then(Subject::from_target) else { continue };
             let first_seen_ms = earlier.get(&subject).map_or(now_ms, |known| known.first_seen_ms);
+            let restarted_ms = earlier.get(&subject).and_then(|known| known.restarted_ms);
+            let max_waited_ms = restarted_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
+            let waited_ms = wait.waited_ms().min(max_waited_ms);
+
             self.waits.insert(
                 subject,
-                ReportedWait { cause: wait.cause(), waited_ms: wait.waited_ms(), first_seen_ms },
+                ReportedWait { cause: wait.cause(), waited_ms, first_seen_ms, restarted_ms },
             );
         }
 
@@ -205,6 +228,7 @@ impl Report {
             cause: Cause::Disk,
             waited_ms: CRAWL_DETECTION_MS + self.at_ms - first_seen_ms,
             first_seen_ms,
+            restarted_ms: None,
         })
     }
 

@@ -15,6 +15,7 @@ mod drivers;
 mod evidence;
 mod hangs;
 mod masters;
+mod outages;
 mod panel;
 mod pause;
 mod round;

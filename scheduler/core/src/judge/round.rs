@@ -10,6 +10,7 @@ use super::drivers::DriverRules;
 use super::evidence::{Evidence, ReportedWait};
 use super::hangs::HangRule;
 use super::masters::MasterRules;
+use super::outages::Outages;
 use super::panel::Panel;
 use super::verdict::{Action, Finding, Observer, Verdict};
 use crate::ids::AgentId;
@@ -24,6 +25,7 @@ const STALLED_DISK_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
     evidence: Evidence,
+    outages: Outages,
     panel: Panel,
     masters: MasterRules,
     agents: AgentRules,
@@ -87,6 +89,7 @@ impl Judge {
 
     /// Records that an agent's process lives.
     pub(crate) fn record_heard(&mut self, now_ms: u64, agent: &AgentId) {
+        self.outages.record_heard(now_ms, agent);
         if let Some(isolation) = self.agents.isolated.get_mut(agent) {
             isolation.heard_ms = now_ms;
         }
@@ -108,6 +111,13 @@ impl Judge {
         self.evidence.expire(now_ms);
         for agent in self.agents.isolated.keys() {
             self.evidence.forget_slow_disk(agent);
+        }
+
+        for agent in self.outages.take_returned(now_ms, cluster, self.evidence.collect_awaited_agents()) {
+            // The fault of an isolated agent is older than its outage.
+            if !self.is_isolated(&agent) {
+                self.evidence.restart_waits_for(now_ms, &agent);
+            }
         }
 
         let mut round = Round {

@@ -1,4 +1,4 @@
-//! Tests of the judge with two broken hosts, in a cluster whose agents probe only the peers that they are asked to.
+//! Tests of the judge with broken hosts, in a cluster whose agents probe only the peers that they are asked to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,8 @@ struct Hosts {
     agents: Vec<AgentId>,
     isolated: BTreeSet<AgentId>,
     lost: BTreeSet<AgentId>,
+    /// Without power, but the leader still has their connections.
+    down: BTreeSet<AgentId>,
     driver_host: usize,
     generation: u64,
     is_driver_pinned: bool,
@@ -84,12 +86,24 @@ impl Fixture {
         }
     }
 
+    /// Cuts a host's power for a time. Its ports stay closed afterwards.
+    fn reboot(&mut self, host: usize, down_ms: u64) {
+        self.closed_inbound = vec![host];
+        self.hosts.down.insert(self.hosts.agents[host].clone());
+        self.run(down_ms);
+        self.hosts.down.clear();
+    }
+
     fn reaches(&self, from: usize, to: usize) -> bool {
         !self.closed_outbound.contains(&from) && !self.closed_inbound.contains(&to)
     }
 
     fn report_agents(&mut self) {
         for (host, agent) in self.hosts.agents.iter().enumerate() {
+            if self.hosts.down.contains(agent) {
+                continue;
+            }
+
             let mut results = vec![(Subject::OwnDisk, true), (Subject::Leader, true)];
             if let Some((peers, at_ms)) = self.probes.get(&host)
                 && (self.now_ms < at_ms + PROBE_DURATION_MS || self.hosts.lost.contains(agent))
@@ -169,11 +183,11 @@ impl Cluster for Hosts {
     }
 
     fn is_responsive(&self, agent: &AgentId) -> bool {
-        self.is_connected(agent) && !self.isolated.contains(agent)
+        self.has_just_called(agent) && !self.isolated.contains(agent)
     }
 
     fn has_just_called(&self, agent: &AgentId) -> bool {
-        self.is_connected(agent)
+        self.is_connected(agent) && !self.down.contains(agent)
     }
 
     fn list_agents_after(&self, last: Option<&AgentId>) -> impl Iterator<Item = &AgentId> {
@@ -283,4 +297,38 @@ fn the_loss_of_a_peer_does_not_release_an_unreachable_agent() {
     fixture.closed_outbound.clear();
     fixture.run(5_000);
     assert!(!fixture.list_isolated().contains(&"a0"));
+}
+
+#[test]
+fn waits_from_an_outage_lead_to_no_verdict_after_the_return() {
+    let mut fixture = Fixture::new(3, &[1, 2]);
+    for down_ms in [28_000, 4_000, 15_000] {
+        fixture.reboot(2, down_ms);
+        fixture.run(2_000);
+        assert!(fixture.judge.run_round(fixture.now_ms, &fixture.hosts).verdicts.is_empty(), "{down_ms}");
+
+        fixture.closed_inbound.clear();
+        fixture.run(2_000);
+    }
+    assert_eq!((fixture.releases, fixture.hosts.generation), (0, 0));
+}
+
+#[test]
+fn a_port_that_stays_closed_after_an_outage_is_found_in_the_usual_time() {
+    let mut fixture = Fixture::new(3, &[1, 2]);
+    fixture.reboot(2, 28_000);
+    fixture.run(3_600);
+    assert_eq!(fixture.list_isolated(), ["a2"]);
+}
+
+#[test]
+fn an_agent_that_is_never_reached_does_not_escape_by_returning_again() {
+    let mut fixture = Fixture::new(3, &[1, 2]);
+    for expected in [0, 1] {
+        fixture.reboot(2, 10_000);
+        assert!(fixture.list_isolated().is_empty());
+
+        fixture.run(400);
+        assert_eq!(fixture.list_isolated().len(), expected);
+    }
 }
