@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use tepui_proto::resources::Millis;
+use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1;
 use tepui_scheduler_core::LocalView;
-use tepui_scheduler_core::ids::FrameworkId;
+use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_std_ext::duration::DurationStyle;
 use tepui_std_ext::text::format_count;
@@ -51,6 +52,7 @@ impl OfferWatcher {
         for offer in sample.offers.keys().filter_map(|id| local.offers.get(id)) {
             idle.entry(get_holder(offer)).or_default().push(offer);
         }
+        idle.retain(|id, _| !is_driver_absent(inputs, id));
         if idle.is_empty() {
             return Vec::new();
         }
@@ -67,6 +69,16 @@ impl OfferWatcher {
 
 fn get_holder(offer: &v1::Offer) -> &str {
     offer.framework_id.as_ref().map_or("", v1::FrameworkId::value)
+}
+
+/// Returns whether the framework's scheduler is a driver that does not run, or whose host is silent. Its connection
+/// can outlive it, and other problems name the cause.
+fn is_driver_absent(Inputs { registry, .. }: Inputs<'_>, framework_id: &str) -> bool {
+    let driver = registry.drivers.values().find(|driver| driver.framework_id == framework_id);
+    driver.is_some_and(|driver| {
+        driver.state() != DriverState::DriverRunning
+            || registry.is_agent_silent(&AgentId::from(driver.agent_id.as_str()))
+    })
 }
 
 /// Returns the number of connected frameworks that want offers and have none.

@@ -235,6 +235,39 @@ fn a_framework_is_named_if_it_keeps_one_offer_while_another_gets_none() {
 }
 
 #[test]
+fn a_driver_is_blamed_for_idle_offers_only_while_it_runs_on_a_host_that_responds() {
+    let framework_id = Some(v1::FrameworkId { value: Some("f".to_owned()) });
+    let mut local = LocalView::default();
+    local.offers.insert("o1".into(), Arc::new(v1::Offer { framework_id, ..Default::default() }));
+    local.connected_frameworks.insert("g".into());
+
+    for (state, is_silent, expected) in [
+        (DriverState::DriverRunning, false, 1),
+        (DriverState::DriverRunning, true, 0),
+        (DriverState::DriverUnreachable, false, 0),
+    ] {
+        let (mut registry, jobs) = build_cluster();
+        let driver = DriverRecord {
+            state: state as i32,
+            framework_id: "f".to_owned(),
+            agent_id: "a0".to_owned(),
+            ..Default::default()
+        };
+        registry.drivers.insert("d".into(), Arc::new(driver));
+        if is_silent {
+            registry.agent_index.silent.insert("a0".into());
+        }
+
+        let mut watcher = OfferWatcher::default();
+        let counts = [1_000, 11_000].map(|now_ms| {
+            let inputs = Inputs { registry: &registry, local: Some(&local), jobs: &jobs, now_ms };
+            watcher.find_problems(inputs).len()
+        });
+        assert_eq!(counts, [0, expected], "{state:?}");
+    }
+}
+
+#[test]
 fn a_job_that_excludes_the_agents_with_room_gives_its_own_reason() {
     let mut registry = build_cluster().0;
     registry.charges.insert("a0".into(), Arc::new(AgentCharges::default()));
