@@ -49,8 +49,8 @@ fn describe_missing_dir(job: &Job, address: &str, register: &RegisterSummary) ->
 
     let dir = shared_dirs::find_foreign_dir(job, register)?;
     Some(format!(
-        "{} is not shared: {own_host} lacks the files that the job had on {last_host}; the driver is relaunched \
-         until it reaches a host that has them; {}",
+        "{} was removed or is not shared: {own_host} lacks the files that the job had on {last_host}; the driver is \
+         relaunched until it reaches a host that has them; restore it, {}",
         dir.describe(job),
         dir.remedy()
     ))

@@ -6,24 +6,25 @@
 //! Partly read files stay open, so a compressed file is decompressed once and not once per batch.
 
 mod discovery;
+mod presence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 use tepui_std_ext::sync::get_unshared;
 
 use self::discovery::Discovery;
+use self::presence::DirectoryPresence;
 use super::access_points::AccessPoints;
 use super::archive::ArchivedObjects;
 use super::backlog::{Backlog, BacklogMode, UnreadFile};
 use super::cleanup::SourceCleaner;
 use super::fingerprint::ContentHasher;
 use super::index::FileIndex;
-use super::lake;
 use super::listing::{self, Listing, SkippedFiles};
 use super::objects::{RenameDetector, find_slow_rename};
 use super::open_file::{LoadedFile, OpenFile, is_sealed};
@@ -51,8 +52,6 @@ pub(super) const MAX_POSITION_FILES: usize = 10_000;
 /// read files keeps only a few.
 const MAX_UNTRIMMED_FILES: usize = 500;
 const TRIMMED_POSITION_FILES: usize = 32;
-/// In S3 it takes several requests to look for a table above the prefix, so that is repeated only after this time.
-const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A scan keeps this much of its input, so that a small batch can be divided at any record.
 const RETAINED_BYTES: u64 = 6 << 20;
 /// Of the rest it keeps one checksum for each block of about this size.
@@ -93,6 +92,7 @@ pub(crate) struct FileEnumerator {
     /// A file that the last listing could not classify yet.
     postponed: Option<String>,
     discovery: Discovery,
+    presence: DirectoryPresence,
     cleaner: SourceCleaner,
     /// The job is endless, and needs no event times of files that it has read.
     trims_position: bool,
@@ -133,6 +133,7 @@ impl FileEnumerator {
             is_prefix_unused: false,
             postponed: None,
             discovery: Discovery::new(job, dir, Instant::now()),
+            presence: DirectoryPresence::Unseen,
             cleaner: SourceCleaner::new(job, dir),
             trims_position: !job.source.finite && !job.uses_watermark(),
             next_table_check_at: None,
@@ -181,7 +182,7 @@ impl FileEnumerator {
 
     /// Returns whether files wait for [`Self::clean`].
     pub(crate) fn has_cleanup(&self) -> bool {
-        self.cleaner.has_round()
+        self.cleaner.has_round() && !self.presence.is_missing()
     }
 
     /// Archives or deletes some files, given the cleanup round of the committed index.
@@ -249,6 +250,16 @@ impl FileEnumerator {
         limits: ScanLimits,
         now: SystemTime,
     ) -> Result<Scan, SourceError> {
+        // This comes first, so that a wait leaves the index as the last scan has left it.
+        if let Some(reason) = self.presence.check(&self.dir, now) {
+            return Ok(Scan {
+                has_backlog: !self.backlog.is_empty(),
+                unread_bytes: Some(self.backlog.unread_bytes()),
+                stall_reason: Some(reason),
+                ..Scan::default()
+            });
+        }
+
         let may_end = self.source.finite && self.backlog.is_empty();
         if may_end {
             // Makes every postponed full check due.
@@ -391,18 +402,6 @@ impl FileEnumerator {
         if migrates {
             self.find_unterminated();
         }
-        Ok(())
-    }
-
-    fn check_ancestors(&mut self, listing: &Listing, now: SystemTime) -> Result<(), SourceError> {
-        if listing.files.is_empty()
-            || self.next_table_check_at.is_some_and(|at| (at - TABLE_CHECK_INTERVAL..at).contains(&now))
-        {
-            return Ok(());
-        }
-
-        lake::check_ancestors(&self.dir, listing)?;
-        self.next_table_check_at = self.dir.bucket.is_some().then(|| now + TABLE_CHECK_INTERVAL);
         Ok(())
     }
 

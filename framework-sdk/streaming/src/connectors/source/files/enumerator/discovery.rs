@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::FileEnumerator;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::files::backlog::UnreadFile;
+use crate::connectors::source::files::lake;
 use crate::connectors::source::files::listing::{Listing, MAX_FILES, reading_order};
 use crate::connectors::source::files::reconcile::PAUSE_FACTOR;
 use crate::connectors::source::files::watcher::DirectoryWatcher;
@@ -28,6 +29,8 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// A prefix in S3 is listed less often once it has been idle for this time.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(20);
 const MAX_IDLE_PAUSE: Duration = Duration::from_secs(10);
+/// In S3 it takes several requests to look for a table above the prefix, so that is repeated only after this time.
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The watcher and the timers of an enumerator.
 pub(super) struct Discovery {
@@ -115,6 +118,18 @@ impl FileEnumerator {
         self.rebuild_backlog();
         self.keep_unsettled(changes);
         self.listed_files <= MAX_FILES as u64
+    }
+
+    pub(super) fn check_ancestors(&mut self, listing: &Listing, now: SystemTime) -> Result<(), SourceError> {
+        if listing.files.is_empty()
+            || self.next_table_check_at.is_some_and(|at| (at - TABLE_CHECK_INTERVAL..at).contains(&now))
+        {
+            return Ok(());
+        }
+
+        lake::check_ancestors(&self.dir, listing)?;
+        self.next_table_check_at = self.dir.bucket.is_some().then(|| now + TABLE_CHECK_INTERVAL);
+        Ok(())
     }
 
     pub(super) fn rebuild_backlog(&mut self) {

@@ -166,3 +166,30 @@ fn a_small_file_that_waits_is_read_as_it_is_at_its_turn() {
     seen.sort();
     assert_eq!(seen, ["2", "3", "4", "5", "60", "88"]);
 }
+
+#[test]
+fn a_missing_directory_is_awaited_for_a_minute_and_no_record_is_read_twice() {
+    let mut dir = Watched::new("");
+    let source = dir.dir.path().join("in");
+    let away = dir.dir.path().join("away");
+    dir.write("a.csv", "x\n1\n");
+    assert_eq!(dir.drain(9), ["1"]);
+
+    fs::rename(&source, &away).unwrap();
+    let scan = dir.scan(9).unwrap();
+    assert!(!scan.exhausted && !scan.must_commit && scan.chunks.is_empty());
+    assert!(scan.stall_reason.unwrap().contains("no longer exists"));
+
+    fs::rename(&away, &source).unwrap();
+    dir.append("a.csv", b"2\n");
+    assert_eq!(dir.drain(9), ["2"]);
+
+    fs::rename(&source, &away).unwrap();
+    assert!(dir.scan(9).unwrap().stall_reason.is_some());
+    dir.elapsed = Duration::from_secs(61);
+    assert!(dir.scan(9).unwrap_err().is_transient());
+    assert!(dir.scan(9).unwrap_err().is_transient(), "a new driver does not wait");
+
+    fs::rename(&away, &source).unwrap();
+    assert_eq!(dir.drain(9), NONE);
+}
