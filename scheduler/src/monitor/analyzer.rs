@@ -326,6 +326,10 @@ impl ProblemTracker {
     }
 
     pub(super) fn list_open(&self) -> Vec<Problem> {
-        self.tracked.values().filter(|known| known.is_open).map(|known| known.problem.clone()).collect()
+        let open = self.tracked.values().filter(|known| known.is_open);
+        let mut problems: Vec<_> = open.map(|known| known.problem.clone()).collect();
+        // `STREAM_DOWN` is tracked among the warnings.
+        problems.sort_by_key(|problem| problem.kind.severity != Severity::Critical);
+        problems
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tepui_proto::observation::{Cause, Subject};
 use tepui_proto::stream_status::{JOB_VARIABLE, REGISTER_KEY, WAITING_KEY};
-use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState};
 use tepui_raft_store::{Election, ElectionKind, Fault, Health, Peer, Status, Timing};
 use tepui_scheduler_core::judge::{Action, Finding, Verdict};
 use tepui_scheduler_core::registry::{DriverRecord, RegisterKey, RegisterRecord};
@@ -225,6 +225,26 @@ fn a_failure_outlasts_a_year_and_its_dismissal_does_not_hide_the_next() {
 
     Arc::make_mut(&mut registry.drivers["s"]).generation += 1;
     assert!(!find(&registry).is_dismissed(&registry));
+}
+
+#[test]
+fn a_waiting_stream_that_has_run_is_an_outage_since_it_stopped() {
+    let run = |ended_at_ms| vec![Attempt { started_at_ms: Some(2_000), ended_at_ms, ..Default::default() }];
+    for (state, attempts, is_critical, since_ms) in [
+        (DriverState::DriverQueued, Vec::new(), false, Some(1_000)),
+        (DriverState::DriverQueued, run(Some(5_000)), true, Some(5_000)),
+        (DriverState::DriverUnreachable, run(None), true, None),
+    ] {
+        let mut registry = with_stream(state);
+        let driver = Arc::make_mut(&mut registry.drivers["s"]);
+        driver.submitted_wall_ms = 1_000;
+        driver.attempts = attempts;
+
+        let problems = detect::find_problems(inputs(&registry, 9_000));
+        let problem = problems.iter().find(|problem| problem.kind.name == "driver_waiting").unwrap();
+        assert_eq!(problem.kind.severity == Severity::Critical, is_critical);
+        assert_eq!(problem.since_ms, since_ms);
+    }
 }
 
 #[test]

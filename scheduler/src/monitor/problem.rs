@@ -93,6 +93,9 @@ kinds! {
     SERVICE_NAME_TAKEN: "service_name_taken", Info, 0, "a-route-is-not-served";
 }
 
+/// The wait of a stream that has run, which is an outage. It keeps the name that alert rules select.
+pub(super) const STREAM_DOWN: &ProblemKind = &ProblemKind { severity: Severity::Critical, ..*DRIVER_WAITING };
+
 #[derive(Clone)]
 pub(super) struct Problem {
     pub(super) kind: &'static ProblemKind,

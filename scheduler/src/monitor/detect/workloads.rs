@@ -298,15 +298,13 @@ impl Detector<'_> {
             Cause::new(why, remedy, &command)
         });
 
-        let since_ms = driver
-            .own_attempts()
-            .next_back()
-            .and_then(|attempt| attempt.ended_at_ms)
-            .unwrap_or(driver.submitted_wall_ms);
-        Some(
-            Problem::new(problem::DRIVER_WAITING, Subject::driver(registry, driver), "cannot start", cause)
-                .since(since_ms),
-        )
+        let last_run = driver.own_attempts().next_back();
+        let is_outage = last_run.is_some() && streams::is_stream(registry, driver.name());
+        let kind = if is_outage { problem::STREAM_DOWN } else { problem::DRIVER_WAITING };
+
+        // An unreachable run has no end, so the analyzer fills in when it first saw the wait.
+        let since_ms = last_run.map_or(driver.submitted_wall_ms, Attempt::ended_at_ms);
+        Some(Problem::new(kind, Subject::driver(registry, driver), "cannot start", cause).since(since_ms))
     }
 
     fn list_job_problems(&self, driver: &DriverRecord, job: &JobSummary) -> Vec<Problem> {
