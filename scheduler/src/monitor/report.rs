@@ -104,12 +104,15 @@ impl<'a> Report<'a> {
             counts.tasks.iter().filter(|(state, _)| is_active(state)).map(|(_, number)| number).sum();
 
         let local = self.monitor.node.applied_state.local();
-        let faulty = local
-            .iter()
-            .flat_map(|local| local.view.disk_faults.keys())
-            .filter_map(|id| visible.agents.get(id));
-        let active_agents =
-            counts.agents_active.saturating_sub(faulty.filter(|agent| !agent.deactivated).count());
+        let mut active_agents = counts.agents_active;
+        for (id, agent) in &visible.agents {
+            let has_disk_fault = local.as_ref().is_some_and(|local| local.view.disk_faults.contains_key(id));
+            let is_silent =
+                agent.silent && agent.unreachable_ms.is_none() && visible.is_agent_connected(agent);
+            if !agent.deactivated && (has_disk_fault || is_silent) {
+                active_agents = active_agents.saturating_sub(1);
+            }
+        }
 
         Overview {
             agents: visible.agents.len(),
