@@ -142,10 +142,13 @@ impl Queue {
         let offered: BTreeSet<&DemandKey> = offers.map(|directed| &directed.key).collect();
 
         let positions: BTreeMap<&DemandKey, usize> = order.iter().zip(0..).collect();
-        let mut sorted: Vec<_> = self.entries.iter().collect();
-        sorted.sort_by_cached_key(|(key, entry)| {
-            (positions.get(key).copied().unwrap_or(usize::MAX), entry.since_ms)
-        });
+        let mut sorted = Vec::with_capacity(self.entries.len());
+        for (key, entry) in &self.entries {
+            let position = positions.get(key).copied().unwrap_or(usize::MAX);
+            sorted.push(((position, entry.since_ms), (key, entry)));
+        }
+        // Unlike `sort_by_cached_key`, this gains from equal ranks and from sorted runs.
+        sorted.sort_by_key(|(rank, _)| *rank);
 
         let describe = |(key, entry): (&DemandKey, &Entry)| {
             let state = match claims.get(key) {
@@ -167,7 +170,7 @@ impl Queue {
                 state,
             }
         };
-        let entries = sorted.into_iter().map(describe).collect();
+        let entries = sorted.into_iter().map(|(_, demand)| describe(demand)).collect();
         out.view.queue = Arc::new(QueueView { entries, preemptions: self.preemptions });
     }
 

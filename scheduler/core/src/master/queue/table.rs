@@ -89,6 +89,11 @@ impl Queue {
 
     /// Removes the demands whose framework did not return in time, and returns when the next one expires.
     pub(super) fn expire_demands(&mut self, now_ms: u64) -> Option<u64> {
+        let first_ms = self.entries.values().filter_map(|entry| entry.expires_at_ms).min()?;
+        if first_ms > now_ms {
+            return Some(first_ms);
+        }
+
         let has_expired =
             |_: &DemandKey, entry: &mut Entry| entry.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         for (key, _) in self.entries.extract_if(.., has_expired) {

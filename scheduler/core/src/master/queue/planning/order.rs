@@ -25,11 +25,14 @@ pub(super) fn list_places(candidates: &[Candidate<'_>]) -> Vec<i64> {
 
 /// Orders by the role's share, and then by age.
 pub(super) fn by_share(candidates: &[Candidate<'_>], places: &[i64]) -> Vec<usize> {
-    let mut order: Vec<usize> = (0..candidates.len()).collect();
-    order.sort_by_cached_key(|index| {
-        (candidates[*index].shares, places[*index], Reverse(candidates[*index].spec.priority))
-    });
-    order
+    let rank =
+        |index: usize| (candidates[index].shares, places[index], Reverse(candidates[index].spec.priority));
+    let indexes: Vec<usize> = (0..candidates.len()).collect();
+
+    // The demands of one REQUEST are adjacent and mostly of equal rank, so they are sorted as one.
+    let mut runs: Vec<&[usize]> = indexes.chunk_by(|left, right| rank(*left) == rank(*right)).collect();
+    runs.sort_by_cached_key(|run| rank(run[0]));
+    runs.concat()
 }
 
 /// Orders the demands that may become the head; `by_share` lists them in that order.

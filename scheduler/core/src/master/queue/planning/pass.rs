@@ -140,9 +140,11 @@ impl<'a> Pass<'a> {
             self.close_losses(&candidates[*index], candidates[*index].offered_replacements);
             self.keep_evicting(&mut candidates[*index]);
         }
-        let mut urgent = by_share.clone();
-        urgent.sort_by_cached_key(|index| self.count_urgent(&candidates[*index], Cause::Replacement) == 0);
-        for index in urgent {
+
+        let is_replacement = |index: &usize| self.count_urgent(&candidates[*index], Cause::Replacement) > 0;
+        let (replacements, others): (Vec<usize>, Vec<usize>) =
+            by_share.iter().copied().partition(is_replacement);
+        for index in replacements.into_iter().chain(others) {
             let demand = &mut candidates[index];
             demand.within_guarantee |= self.is_urgent(demand, Cause::Guarantee);
             if URGENT_CAUSES.into_iter().any(|cause| self.is_urgent(demand, cause)) {

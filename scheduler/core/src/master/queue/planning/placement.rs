@@ -140,7 +140,7 @@ impl Search<'_, '_> {
             return None;
         }
 
-        let pool = if reach == Reach::Offered { &site.available } else { &*site.free };
+        let pool = if reach == Reach::Offered { &*site.available } else { &*site.free };
         let room =
             site.room(pool.clone(), |claim| !self.end_ms.is_some_and(|end_ms| claim.lends_until(end_ms)));
         let most = if reach == Reach::OneOnEachAgent { 1 } else { missing };

@@ -14,6 +14,7 @@ use super::task_cache::TaskCache;
 use crate::allocator::{Demand, OfferableAgent, Quantities, QuotaObstacle, QuotaOutlook};
 use crate::ids::{AgentId, TaskKey};
 use crate::master::context::Context;
+use crate::master::offers::lifecycle::OutstandingOffer;
 use crate::master::queue::Claims;
 use crate::master::queue::demand::{Claim, ClaimKind};
 
@@ -35,13 +36,18 @@ pub(super) struct Site<'a> {
     /// What is free, before any claim.
     pub(super) free: Cow<'a, Resources>,
     /// What is free or only in ordinary offers, before any claim.
-    pub(super) available: Resources,
+    pub(super) available: Cow<'a, Resources>,
     pub(super) available_amounts: Quantities,
     pub(super) claims: Vec<Claim>,
     occupants: Option<Rc<[Occupant]>>,
 }
 
 impl Site<'_> {
+    /// Returns a copy of what is available.
+    pub(super) fn pool(&self) -> Resources {
+        Resources::clone(&self.available)
+    }
+
     /// Returns what is left of `pool` after those claims for which `counts` holds.
     pub(super) fn room(&self, mut pool: Resources, counts: impl Fn(&Claim) -> bool) -> Resources {
         for claim in self.claims.iter().filter(|claim| counts(claim)) {
@@ -96,9 +102,16 @@ impl<'a> Survey<'a> {
             tasks,
         };
 
+        // Both lists are sorted by agent, which saves a lookup for each agent and for each offer.
+        let mut offers = list_ordinary_offers(cx).into_iter().peekable();
         for agent in allocator.offerable_agents() {
-            survey.add_site(agent);
+            let id = agent.id().as_str();
+            while offers.next_if(|(other, _)| *other < id).is_some() {}
+
+            let own = std::iter::from_fn(|| offers.next_if(|(other, _)| *other == id));
+            survey.add_site(agent, own.map(|(_, offered)| offered));
         }
+
         survey.quotas_later = survey.quotas_now.clone();
         if survey.has_quotas() {
             survey.release_leaving_tasks();
@@ -106,12 +119,17 @@ impl<'a> Survey<'a> {
         survey
     }
 
-    fn add_site(&mut self, agent: OfferableAgent<'a>) {
+    fn add_site(&mut self, agent: OfferableAgent<'a>, offers: impl Iterator<Item = &'a OutstandingOffer>) {
         let cx = self.cx;
-        let mut available = agent.free().clone();
-        for offered in cx.offers.on_agent(agent.id()).filter(|offered| offered.directed.is_none()) {
+        let mut available = Cow::Borrowed(agent.free());
+        for offered in offers {
             self.cost += OFFER_COST;
-            available += &offered.resources.exclusive();
+            if available.is_empty() && !offered.resources.iter().any(|(identity, _)| identity.is_shared()) {
+                available = Cow::Borrowed(&offered.resources);
+            } else {
+                *available.to_mut() += &offered.resources.exclusive();
+            }
+
             if self.has_quotas() {
                 self.quotas_now.release(&offered.role, &cx.allocator.measure_unreserved(&offered.resources));
             }
@@ -170,7 +188,7 @@ impl<'a> Survey<'a> {
         }
 
         site.free = Cow::Owned(site.free.less(&room));
-        site.available = site.available.less(&room);
+        site.available = Cow::Owned(site.available.less(&room));
         site.available_amounts = allocator.measure(&site.available);
 
         self.quotas_now.charge(&demand.role, &amounts);
@@ -218,7 +236,7 @@ impl<'a> Survey<'a> {
 
     /// Returns what a site has, before any claim, once the occupants for which `ends` holds have ended.
     pub(super) fn pool_after(&mut self, site: usize, ends: impl Fn(Ending) -> bool) -> Resources {
-        let mut pool = self.sites[site].available.clone();
+        let mut pool = self.sites[site].pool();
         for occupant in self.occupants(site).iter().filter(|occupant| ends(occupant.ending)) {
             pool += &occupant.resources;
         }
@@ -245,14 +263,14 @@ impl<'a> Survey<'a> {
         };
         let position = position.unwrap_or(claims.len());
 
-        let mut pool = self.sites[site].available.clone();
+        let mut pool = self.sites[site].pool();
         for earlier in &claims[..position] {
             earlier.take_from(&mut pool);
         }
         let withheld = claim.take_from(&mut pool);
         let unreserved = allocator.measure_unreserved(&withheld);
         if matches!(claim.kind, ClaimKind::Backfill { .. }) {
-            let spare = self.sites[site].room(self.sites[site].available.clone(), |_| true);
+            let spare = self.sites[site].room(self.sites[site].pool(), |_| true);
             self.borrow_headroom(unreserved.minus(&allocator.measure_unreserved(&spare)));
         }
         self.charge_quotas(&claim, amounts, &unreserved);
@@ -312,6 +330,14 @@ impl<'a> Survey<'a> {
         let claimed = self.sites.into_iter().filter(|site| !site.claims.is_empty());
         claimed.map(|site| (site.agent.id().clone(), site.claims)).collect::<BTreeMap<_, _>>()
     }
+}
+
+/// Lists the offers that are not directed, each with its agent's ID, sorted by that and then by their own.
+fn list_ordinary_offers(cx: &Context) -> Vec<(&str, &OutstandingOffer)> {
+    let ordinary = cx.offers.all().filter(|(_, offered)| offered.directed.is_none());
+    let mut offers: Vec<_> = ordinary.map(|(_, offered)| (offered.agent.as_str(), offered)).collect();
+    offers.sort_by_key(|(agent, _)| *agent);
+    offers
 }
 
 impl Claim {

@@ -178,7 +178,7 @@ fn examine<'a>(
         return None;
     }
 
-    let room_now = spare(site.room(site.available.clone(), |_| true));
+    let room_now = spare(site.room(site.pool(), |_| true));
     let present = allocator.measure(&demand.spec.shape.select(&room_now, tasks));
     let lacking = allocator.cluster_share(&demand.amounts.times(tasks).minus(&present)).divided_by(tasks);
     Some(Choice { site: index, room, tasks, lacking })
