@@ -55,7 +55,7 @@ where
         let found = read().await.and_then(|value| Roster::decode(&value));
         let is_current = matches!(found, Ok(Some(_)));
         match found {
-            Ok(Some(roster)) => drop(client.roster().send_replace(roster)),
+            Ok(Some(roster)) => client.adopt_roster(roster),
             Ok(None) => {}
             Err(error) => debug!(%error, "failed to read the list of receivers"),
         }

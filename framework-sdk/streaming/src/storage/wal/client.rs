@@ -176,6 +176,12 @@ impl WalClient {
         &self.state.roster
     }
 
+    /// Takes over the driver's roster. A server that has been replaced never responds again, so it is forgotten.
+    pub(crate) fn adopt_roster(&self, roster: Roster) {
+        self.state.suspects.retain(&roster.disks);
+        self.roster().send_replace(roster);
+    }
+
     pub(crate) fn custody(&self) -> &WalCustody {
         &self.state.custody
     }

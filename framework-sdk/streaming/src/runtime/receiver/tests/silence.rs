@@ -7,8 +7,10 @@ use tepui_tls::{Tls, server};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
+use crate::runtime::receiver::admission::follow_roster;
 use crate::runtime::receiver::wal_server::LIMITS;
 use crate::storage::wal::client::WalClientError;
+use crate::storage::wal::roster::{FORMAT, Roster};
 
 fn endpoint_of(listener: &TcpListener) -> WalEndpoint {
     let address = listener.local_addr().unwrap().to_string();
@@ -38,6 +40,23 @@ async fn a_silent_server_is_waited_for_once_and_used_again_when_it_returns() {
     tokio::select! {
         never = serve_listings(listener, Duration::ZERO) => match never {},
         () = wait_until("the server's return", async || client.list(&endpoint).await.is_ok()) => {}
+    }
+}
+
+#[tokio::test]
+async fn an_idle_receiver_stops_waiting_for_a_server_that_has_been_replaced() {
+    let fixture = Fixture::new("kind = 'http'");
+    let client = WalClient::new(&fixture.job, None);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let silent = endpoint_of(&listener);
+    let successor = WalEndpoint { task: Some("successor".to_owned()), ..silent.clone() };
+    client.suspect(&silent).await;
+
+    for (listed, suspects) in [(silent, 1), (successor, 0)] {
+        let roster = Roster { format: FORMAT, disks: vec![listed], ..Roster::default() };
+        let read = || std::future::ready(Ok(serde_json::to_vec(&roster).unwrap()));
+        follow_roster(&client, read, std::future::pending).now_or_never();
+        assert_eq!(client.list_suspects().len(), suspects);
     }
 }
 
