@@ -164,7 +164,7 @@ mod tests {
             for position in 0..digits.len() {
                 for character in (0..=u8::MAX).map(char::from) {
                     let text = format!("{}{character}{}", &digits[..position], &digits[position + 1..]);
-                    let expected = text.parse::<i64>().ok().filter(|_| character.is_ascii_digit());
+                    let expected = if character.is_ascii_digit() { text.parse::<i64>().ok() } else { None };
                     assert_eq!(super::parse_plain_digits(&text), expected, "{text:?}");
                 }
             }
