@@ -35,7 +35,8 @@ pub struct Settings {
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
-    /// Cases of `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts` or `short-tasks`; by default all.
+    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts` or `short-tasks`; by
+    /// default all.
     pub only: Vec<String>,
     /// Rows of `workloads`; 4 million by default.
     pub rows: Option<std::num::NonZeroU64>,

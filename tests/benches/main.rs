@@ -45,7 +45,8 @@ struct Arguments {
     /// Those of `engine-cuts` are dstreams, structured and flink.
     #[arg(long, value_delimiter = ',')]
     engines: Vec<String>,
-    /// Cases of `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts` or `short-tasks`; by default all.
+    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts` or `short-tasks`; by
+    /// default all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Rows of `workloads`; 4 million by default.

@@ -54,7 +54,11 @@ const TUNING: &str = "slots = 2
 pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (engines, _lock) = (select_engines(&settings.engines)?, MachineLock::exclusive()?);
     let (rows, mut figures) = (if settings.short { 100_000 } else { 10_000_000 }, Vec::new());
-    for (keys, lead) in [(1_000, ">= 6"), (rows / 10, ">= 3")] {
+    let cases: [(&'static str, u64, &'static str); 2] =
+        [("few-keys", 1_000, ">= 6"), ("many-keys", rows / 10, ">= 3")];
+    let baseline = if engines.contains(&TUNED) { TUNED } else { DEFAULTS };
+
+    for &(_, keys, lead) in settings.select(&cases, |case| case.0)? {
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let workload = Workload::write(dir.path().join("in"), 10, rows, keys)?;
         let mut runs = vec![Vec::new(); engines.len()];
@@ -64,7 +68,7 @@ pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
                 runs[index].push(run(settings, engines[index], &workload).await?);
             }
         }
-        let tuned = engines.iter().position(|engine| *engine == TUNED).map(|index| &runs[index]);
+        let tepui = engines.iter().position(|engine| *engine == baseline).map(|index| &runs[index]);
         for (&engine, runs) in engines.iter().zip(&runs) {
             let values =
                 |run: &Usage| [run.job_seconds, run.wall_seconds, run.cpu_seconds, run.peak_bytes / 1e6];
@@ -72,14 +76,20 @@ pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
             for (index, (name, unit)) in names.into_iter().enumerate() {
                 let (what, value) = (format!("{keys} keys, {name}: {engine}"), |run| values(run)[index]);
                 figures.push(Figure::of("stream-peers", &what, unit, "", runs.iter().map(value).collect()));
-                let Some(tuned) = tuned.filter(|_| engine != TUNED) else { continue };
+                let Some(tepui) = tepui.filter(|_| engine != baseline) else { continue };
                 let target = match (index, engine) {
                     (1.., _) | (_, "duckdb") => "",
                     (_, DEFAULTS) => "<= 1.5",
                     _ => lead,
                 };
-                let ratios = runs.iter().zip(tuned).map(|(run, tuned)| value(run) / value(tuned)).collect();
-                figures.push(Figure::of("stream-peers", &format!("{what} / {TUNED}"), "x", target, ratios));
+                let ratios = runs.iter().zip(tepui).map(|(run, tepui)| value(run) / value(tepui)).collect();
+                figures.push(Figure::of(
+                    "stream-peers",
+                    &format!("{what} / {baseline}"),
+                    "x",
+                    target,
+                    ratios,
+                ));
             }
         }
     }
