@@ -127,6 +127,9 @@ pub struct Overview {
     pub drivers: usize,
     pub tasks: usize,
     pub running_tasks: usize,
+    /// The running tasks whose agent is silent or disconnected.
+    #[serde(default)]
+    pub unconfirmed_tasks: usize,
     pub total: Scalars,
     pub allocated: Scalars,
     pub history: Vec<Capacity>,

@@ -61,7 +61,7 @@ export interface Master {
 /** `overview`. */
 export interface Overview {
   agents: number; active_agents: number; frameworks: number; drivers: number; tasks: number; running_tasks: number;
-  total: Amounts; allocated: Amounts;
+  unconfirmed_tasks: number; total: Amounts; allocated: Amounts;
   history: { at_ms: number; total: Amounts; allocated: Amounts; tasks: number }[];
 }
 

@@ -1,6 +1,6 @@
 //! What one viewer gets of the monitor's results: views for the dashboard and the CLI, and metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
@@ -22,8 +22,8 @@ use super::jobs::{role_of, with_drivers};
 use super::object::{ObjectFilter, Subject, abridge, shorten};
 use super::problem::{self, Cause, KINDS, Problem};
 use super::{Monitor, freshness, is_stream, masters, members, streams};
-use crate::view::counts;
 use crate::view::viewer::Viewer;
+use crate::view::{counts, tasks};
 
 /// Further problems of one kind are only counted.
 const MAX_LISTED_PROBLEMS: usize = 20;
@@ -121,6 +121,7 @@ impl<'a> Report<'a> {
             drivers: visible.drivers.values().filter(|driver| !driver.has_ended()).count(),
             tasks,
             running_tasks: *counts.tasks.get("TASK_RUNNING").unwrap_or(&0),
+            unconfirmed_tasks: count_unconfirmed_tasks(&visible),
             total: counts.total,
             allocated: counts.allocated,
             history: lock(&self.monitor.history).render_capacity(),
@@ -367,6 +368,24 @@ impl<'a> Report<'a> {
     fn sees_stream(&self, driver: &DriverRecord) -> bool {
         is_stream(&self.registry, driver.name()) && self.sees_status(driver)
     }
+}
+
+/// Counts the running tasks whose agent could not report their end.
+pub(super) fn count_unconfirmed_tasks(visible: &Registry) -> usize {
+    let mut absent = BTreeSet::new();
+    for (id, agent) in &visible.agents {
+        if agent.silent || !visible.is_agent_connected(agent) {
+            absent.insert(id);
+        }
+    }
+    if absent.is_empty() {
+        return 0;
+    }
+
+    // The index by agent also has the tasks that the viewer may not see.
+    tasks::visible(visible)
+        .filter(|row| row.state() == TaskState::TaskRunning && absent.contains(&row.agent))
+        .count()
 }
 
 /// Returns the first problems of each kind.

@@ -10,7 +10,7 @@ use tepui_proto::v1;
 use tepui_raft_store::{Fault, Health, Peer, Status};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{
-    AgentCharges, AgentRecord, DriverRecord, QuotaRecord, RegisterKey, RegisterRecord, TaskRecord,
+    AgentCharges, AgentRecord, DriverRecord, QuotaRecord, RegisterKey, RegisterRecord, TaskRecord, TaskRow,
 };
 
 use super::analyzer::ProblemTracker;
@@ -21,6 +21,7 @@ use super::jobs::JobLists;
 use super::members;
 use super::object::{Subject, quote};
 use super::problem::{KINDS, Severity};
+use super::report::count_unconfirmed_tasks;
 
 pub(super) fn inputs(registry: &Registry, now_ms: u64) -> Inputs<'_> {
     static NO_JOBS: JobLists = JobLists::new();
@@ -292,6 +293,35 @@ fn runs_of_a_driver_that_end_with_their_host_are_no_crash_loop() {
         let problems = detect::find_problems(inputs(&registry, 9_000));
         assert_eq!(problems.iter().any(|problem| problem.kind.name == "driver_crash_loop"), is_loop);
     }
+}
+
+#[test]
+fn visible_running_tasks_of_a_silent_or_disconnected_agent_are_unconfirmed() {
+    let mut registry = with_agents(&["cpus:1"; 2]);
+    registry.frameworks.insert("f".into(), Arc::default());
+    for (id, framework, agent, state) in [
+        ("t0", "f", "a0", v1::TaskState::TaskRunning),
+        ("t1", "f", "a0", v1::TaskState::TaskStaging),
+        ("t2", "hidden", "a0", v1::TaskState::TaskRunning),
+        ("t3", "f", "a1", v1::TaskState::TaskRunning),
+    ] {
+        let task = Some(v1::Task {
+            task_id: Some(v1::TaskId { value: Some(id.into()) }),
+            agent_id: Some(v1::AgentId { value: Some(agent.into()) }),
+            framework_id: Some(v1::FrameworkId { value: Some(framework.into()) }),
+            state: Some(state as i32),
+            ..Default::default()
+        });
+        let row = TaskRow::from(TaskRecord { task, ..Default::default() });
+        registry.tasks.insert(row.key.clone(), Arc::new(row));
+    }
+    assert_eq!(count_unconfirmed_tasks(&registry), 0);
+
+    Arc::make_mut(registry.agents.get_mut("a0").unwrap()).silent = true;
+    assert_eq!(count_unconfirmed_tasks(&registry), 1);
+
+    Arc::make_mut(registry.agents.get_mut("a1").unwrap()).connected_epoch = 0;
+    assert_eq!(count_unconfirmed_tasks(&registry), 2);
 }
 
 #[test]

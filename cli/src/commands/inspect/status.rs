@@ -168,11 +168,19 @@ fn format_report(report: &Cluster, overview: &Overview, has_warnings: bool) -> S
     text + &format_fields(&[
         ("masters", masters.join(", ")),
         ("agents", format!("{} of {} active", overview.active_agents, overview.agents)),
-        ("tasks", format!("{} of {} running", overview.running_tasks, overview.tasks)),
+        ("tasks", format_tasks(overview)),
         ("cpus", format_share(allocated.cpus, total.cpus, quantity)),
         ("mem", format_share(allocated.mem, total.mem, megabytes)),
         ("gpus", format_share(allocated.gpus, total.gpus, quantity)),
     ])
+}
+
+fn format_tasks(overview: &Overview) -> String {
+    let running = format!("{} of {} running", overview.running_tasks, overview.tasks);
+    match overview.unconfirmed_tasks {
+        0 => running,
+        count => format!("{running} ({count} unconfirmed: agent silent or disconnected)"),
+    }
 }
 
 fn format_master(master: &MasterRow) -> String {
@@ -210,6 +218,15 @@ fn format_host(problem: &Problem) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unconfirmed_tasks_are_mentioned_only_if_there_are_any() {
+        let mut overview = Overview { tasks: 9, running_tasks: 8, ..Overview::default() };
+        assert_eq!(format_tasks(&overview), "8 of 9 running");
+
+        overview.unconfirmed_tasks = 3;
+        assert!(format_tasks(&overview).starts_with("8 of 9 running (3 unconfirmed"));
+    }
 
     #[test]
     fn the_headline_does_not_contradict_the_state_of_a_master() {
