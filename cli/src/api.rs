@@ -1,5 +1,6 @@
 //! JSON requests to the leading master. A 503 or a lost response is retried until the timeout.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -118,6 +119,32 @@ pub(crate) async fn list_agents_in_state(client: &Client, state: &str) -> anyhow
         }
     }
     Ok(rows)
+}
+
+/// Host names by agent ID.
+#[derive(Default)]
+pub(crate) struct HostNames(BTreeMap<String, String>);
+
+impl HostNames {
+    /// Looks up the names. If that fails, as it does without the right to view agents, IDs stand in for them.
+    pub(crate) async fn fetch(client: &Client) -> Self {
+        let (all, unreachable) = tokio::join!(
+            Box::pin(client.get_agents()),
+            Box::pin(list_agents_in_state(client, "unreachable"))
+        );
+
+        let all = all.unwrap_or_default();
+        let infos = all.agents.into_iter().filter_map(|agent| agent.agent_info).chain(all.recovered_agents);
+        let names = infos.filter_map(|info| Some((info.id?.value?, info.hostname?)));
+
+        // `GET_AGENTS` omits them, as in Mesos.
+        let unreachable = unreachable.unwrap_or_default().into_iter().map(|row| (row.agent_id, row.hostname));
+        Self(names.chain(unreachable).collect())
+    }
+
+    pub(crate) fn get(&self, agent_id: &str) -> String {
+        self.0.get(agent_id).map_or(agent_id, String::as_str).to_owned()
+    }
 }
 
 /// Returns the HTTP status with which a master rejected a request.

@@ -1,27 +1,10 @@
-//! The fields of a task as tables show them: IDs, host, health and ports.
+//! The fields of a task as tables show them: IDs, health and ports.
 
 use std::collections::BTreeMap;
 
 use tepui_proto::placement::list_task_ports;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
-
-/// Host names by agent ID.
-#[derive(Default)]
-pub(crate) struct HostNames(BTreeMap<String, String>);
-
-impl HostNames {
-    /// Looks up the names. If that fails, as it does without the right to view agents, IDs stand in for them.
-    pub(crate) async fn fetch(client: &Client) -> Self {
-        let all = client.get_agents().await.unwrap_or_default();
-        let infos = all.agents.into_iter().filter_map(|agent| agent.agent_info).chain(all.recovered_agents);
-        Self(infos.filter_map(|info| Some((info.id?.value?, info.hostname?))).collect())
-    }
-
-    pub(crate) fn get(&self, agent_id: &str) -> String {
-        self.0.get(agent_id).map_or(agent_id, String::as_str).to_owned()
-    }
-}
 
 /// Returns the framework names by ID, or none if the lookup fails.
 pub(crate) async fn fetch_framework_names(client: &Client) -> BTreeMap<String, String> {

@@ -21,7 +21,9 @@ async fn run(view: &Value, line: &str) -> CommandOutput {
         ..Default::default()
     };
     let command = json!({"environment": {"variables": [{"name": "TEPUI_JOB", "value": ""}]}});
-    let driver = json!({"spec": {"name": "etl", "command": command}, "state": "DRIVER_RUNNING"});
+    let driver = json!({
+        "spec": {"name": "etl", "command": command}, "state": "DRIVER_RUNNING", "agent_id": {"value": "S1"},
+    });
     let drivers =
         json!({"type": "GET_DRIVERS", "get_drivers": {"drivers": [driver]}, "state_get": {"value": "Pz8/"}});
     let drivers: Response = serde_json::from_value(drivers).expect("a response");
@@ -87,4 +89,15 @@ async fn status_reads_older_and_newer_masters_and_prints_all_their_keys() {
 
     let printed: Value = serde_json::from_str(&run(&view, "status --output json").await.stdout).unwrap();
     assert_eq!([&printed["masters"], &printed["problems"]], [&view["masters"], &view["problems"]]);
+}
+
+#[tokio::test]
+async fn the_host_of_an_unreachable_agent_keeps_its_name() {
+    let agent = json!({
+        "agent_id": "S1", "hostname": "node-3", "state": "unreachable", "tasks": 1, "total": {}, "allocated": {},
+    });
+    for (view, host) in [(json!({"items": [agent], "total": 1}), "node-3"), (json!({}), "S1")] {
+        let text = run(&view, "drivers").await.stdout;
+        assert!(text.contains(host), "{text}");
+    }
 }

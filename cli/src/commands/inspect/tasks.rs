@@ -7,11 +7,11 @@ use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
+use crate::api::HostNames;
 use crate::args::ClientArgs;
 use crate::output::resources::ScalarTotals;
 use crate::output::task::{
-    HostNames, agent_id, fetch_framework_names, format_health, format_ports, format_state, framework_id,
-    task_id,
+    agent_id, fetch_framework_names, format_health, format_ports, format_state, framework_id, task_id,
 };
 use crate::output::{self, Format, Table};
 use crate::resolve;

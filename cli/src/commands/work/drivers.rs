@@ -12,8 +12,8 @@ use tepui_sdk::tepui::operator::{Attempt, Driver};
 use tepui_std_ext::duration::format_duration_ms;
 use tepui_workloads::drivers::{self, DriverList, describe, framework_id, state_name};
 
+use crate::api::HostNames;
 use crate::args::ClientArgs;
-use crate::output::task::HostNames;
 use crate::output::{self, Format, Table};
 use crate::watch::WatchFlag;
 
