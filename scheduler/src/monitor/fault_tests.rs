@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::json;
 use tepui_proto::observation::{Cause, Subject};
 use tepui_proto::stream_status::{JOB_VARIABLE, REGISTER_KEY, WAITING_KEY};
 use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState};
+use tepui_proto::v1::TaskState;
 use tepui_raft_store::{Election, ElectionKind, Fault, Health, Peer, Status, Timing};
 use tepui_scheduler_core::judge::{Action, Finding, Verdict};
 use tepui_scheduler_core::registry::{DriverRecord, RegisterKey, RegisterRecord};
@@ -286,7 +288,7 @@ fn an_unreadable_register_is_not_a_healthy_stream() {
         ("OF_ANOTHER_FRAMEWORK", REGISTER_KEY, "", 0),
     ] {
         let mut registry = with_stream(DriverState::DriverRunning);
-        let command = serde_json::json!({"environment": {"variables": [{"name": variable, "value": ""}]}});
+        let command = json!({"environment": {"variables": [{"name": variable, "value": ""}]}});
         let spec = Arc::make_mut(&mut registry.drivers["s"]).spec.as_mut().unwrap();
         spec.command = serde_json::from_value(command).unwrap();
 
@@ -295,5 +297,41 @@ fn an_unreadable_register_is_not_a_healthy_stream() {
 
         assert_eq!(summarize(&detect::find_problems(inputs(&registry, 0))), expected, "{variable} {key}");
         assert_eq!(Coverage::assess(&registry).warnings.len(), backup_warnings, "{variable} {key}");
+    }
+}
+
+#[test]
+fn a_crash_loop_ends_when_the_stream_commits_again() {
+    let mut registry = with_stream(DriverState::DriverRunning);
+    let driver = Arc::make_mut(registry.drivers.get_mut("s").unwrap());
+    driver.generation = 4;
+    driver.failed_at_ms = vec![1_500, 2_500, 3_500];
+    for generation in 1..=4_u64 {
+        let has_failed = generation < 4;
+        driver.attempts.push(Attempt {
+            generation: Some(generation),
+            state: has_failed.then_some(TaskState::TaskFailed as i32),
+            started_at_ms: Some(generation * 1_000),
+            ended_at_ms: has_failed.then_some(generation * 1_000 + 500),
+            ..Default::default()
+        });
+    }
+
+    for (generations, now_ms, is_loop) in [
+        ([1, 1], 6_000, true),
+        ([1, 4], 6_000, false),
+        ([3, 4], 6_000, true),
+        ([4, 4], 4_600, true),
+        ([4, 4], 6_000, false),
+    ] {
+        let batches = generations.map(|generation: u64| json!({"generation": generation}));
+        let value = json!({"stats": batches}).to_string().into_bytes();
+        let record = RegisterRecord { value: value.into(), ..Default::default() };
+        registry
+            .registers
+            .insert(RegisterKey { scope: "s".into(), key: REGISTER_KEY.into() }, Arc::new(record));
+
+        let problems = summarize(&detect::find_problems(inputs(&registry, now_ms)));
+        assert_eq!(problems.contains("driver_crash_loop"), is_loop, "{generations:?} at {now_ms}");
     }
 }

@@ -10,7 +10,7 @@ use tepui_proto::stream_status::{
     DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallCause, StallNote, StreamDetails, StreamProblem,
     StreamStatus, WAITING_KEY,
 };
-use tepui_proto::tepui::operator::DriverState;
+use tepui_proto::tepui::operator::{Attempt, DriverState};
 use tepui_scheduler_core::registry::DriverRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 use tepui_views::workloads::{ChartMarker, PipelineStep, Stream, StreamRow};
@@ -60,6 +60,27 @@ pub(super) fn read_wal_warning(registry: &Registry, name: &str) -> Option<String
 
 pub(super) fn read_details(registry: &Registry, name: &str) -> StreamDetails {
     read(registry, name, DETAILS_KEY)
+}
+
+/// Returns whether the current run of a stream commits, which its last failed run did not.
+pub(super) fn has_recovered(
+    registry: &Registry,
+    driver: &DriverRecord,
+    failed: &Attempt,
+    now_ms: u64,
+) -> bool {
+    let Some(current) = driver.attempts.last() else { return false };
+
+    // The register forgets older batches, so a stream that commits many before each crash would seem to recover.
+    let failed_after_ms = failed.ended_at_ms().saturating_sub(failed.started_at_ms());
+    let has_outlasted = now_ms.saturating_sub(current.started_at_ms()) > failed_after_ms.saturating_mul(2);
+    if driver.state() != DriverState::DriverRunning || !has_outlasted {
+        return false;
+    }
+
+    let status: StreamStatus = read(registry, driver.name(), REGISTER_KEY);
+    let has_committed = |generation: u64| status.batches.iter().any(|batch| batch.generation == generation);
+    has_committed(driver.generation) && !has_committed(failed.generation())
 }
 
 /// What a stream waits for.

@@ -161,6 +161,9 @@ impl Detector<'_> {
             {
                 return None;
             }
+            if streams::has_recovered(registry, driver, failures[0], now_ms) {
+                return None;
+            }
 
             let why = format!("its last {} runs failed: {}", failures.len(), failures[0].message());
             (problem::DRIVER_CRASH_LOOP, "keeps failing", why, failures.last()?.ended_at_ms())
