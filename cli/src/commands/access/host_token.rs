@@ -14,6 +14,12 @@ pub(crate) fn generate_id(master: &str) -> String {
     id
 }
 
+/// Returns whether the leader rejects the client's token. Without a response it may be valid.
+pub(crate) async fn is_rejected(client: &Client) -> bool {
+    let result = api::read::<Vec<TokenInfo>>(client, TOKENS_PATH).await;
+    result.is_err_and(|error| api::rejection_status(&error) == Some(401))
+}
+
 pub(crate) fn belongs_to(token: &str, master: &str) -> bool {
     JoinToken::parse(token).is_ok_and(|token| token.id.starts_with(&id_prefix(master)))
 }

@@ -57,16 +57,8 @@ pub(super) async fn create_cluster(plan: &HostPlan) -> anyhow::Result<()> {
     let written = AtomicWrite::new(&marker).write(render_marker(plan).as_bytes());
     written.with_context(|| format!("write {}", marker.display()))?;
 
-    let mut config = Config::new(1, plan.work_dir(ServerKind::Master));
-    config.ip = plan.ip;
-    config.port = plan.address(ServerKind::Master).port();
-    config.peer_port = plan.peer_port;
-    config.origin = crate::build_info::BuildInfo::current().origin();
-    config.bootstrap = true;
-    config.security.secure = true;
-
     output::print_status(&format!("creating a cluster on {}", plan.ip));
-    let server = Server::start(config).await.context("create the cluster")?;
+    let server = Server::start(build_config(plan)).await.context("create the cluster")?;
     let mut result = Ok(());
     let committed = async {
         result = retry(plan.flags.timeout, &|| Box::pin(replace_admin_token(plan))).await;
@@ -76,8 +68,19 @@ pub(super) async fn create_cluster(plan: &HostPlan) -> anyhow::Result<()> {
     result.context("create the cluster")
 }
 
+pub(super) fn build_config(plan: &HostPlan) -> Config {
+    let mut config = Config::new(1, plan.work_dir(ServerKind::Master));
+    config.ip = plan.ip;
+    config.port = plan.address(ServerKind::Master).port();
+    config.peer_port = plan.peer_port;
+    config.origin = crate::build_info::BuildInfo::current().origin();
+    config.bootstrap = true;
+    config.security.secure = true;
+    config
+}
+
 /// Replaces the master's first token with one that is revoked when the master is removed.
-async fn replace_admin_token(plan: &HostPlan) -> anyhow::Result<()> {
+pub(super) async fn replace_admin_token(plan: &HostPlan) -> anyhow::Result<()> {
     // The first token is committed together with the CA.
     let client = connect(plan, &read_admin_file(plan)?)?;
     let earlier: Vec<TokenInfo> = api::read(&client, TOKENS_PATH).await?;

@@ -71,9 +71,21 @@ async fn check_master(plan: &HostPlan) -> anyhow::Result<ClientContext> {
 
 /// A master holds the CA's key, so this token gives its host no further rights.
 pub(super) async fn write_admin_file(plan: &HostPlan) -> anyhow::Result<()> {
-    let dir = plan.work_dir(ServerKind::Master);
     let id = host_token::generate_id(&plan.address(ServerKind::Master).to_string());
-    recover_admin_with_id(&dir, id).await?.write(&plan.admin_file())?;
+    Box::pin(write_admin_file_with_id(plan, id)).await
+}
+
+/// Fails if the ID is taken, so that the caller's retry draws another.
+pub(super) async fn write_admin_file_with_id(plan: &HostPlan, id: String) -> anyhow::Result<()> {
+    let dir = plan.work_dir(ServerKind::Master);
+    let access = recover_admin_with_id(&dir, id).await?;
+
+    // The leader takes a known ID for a repeated request, and confirms it without storing the new secret.
+    let admin = ClientContext::new(access.masters.clone(), access.ca_cert.as_str(), access.token.as_str());
+    let client = connect(plan, &admin)?;
+    ensure!(!host_token::is_rejected(&client).await, "the leader rejects the administrator's new token");
+
+    access.write(&plan.admin_file())?;
     Ok(())
 }
 

@@ -5,11 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::Parser;
+use tepui_scheduler::Server;
+use tepui_testkit::reserve_port;
+use tepui_tls::JoinToken;
 
 use super::checks::{check_data, find_missing_mount, resolve_links};
 use super::flags::{HostFlags, parse_address, parse_dir};
 use super::plan::{HostPlan, ServerKind};
-use super::{bootstrap, install, units};
+use super::{bootstrap, enroll, install, units};
 
 const CONTACT: Option<&str> = Some("192.0.2.1:5050");
 
@@ -161,4 +164,25 @@ fn addresses_get_a_port_and_text_with_another_meaning_is_refused() {
     for text in ["", "/a b", "/a%n", "/a\nUser=root", "/a/../b", "/$a"] {
         assert!(parse_dir(text).is_err(), "{text}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_whose_id_is_taken_does_not_replace_a_valid_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = format!("--port {} --peer-port {}", reserve_port(), reserve_port());
+    let flags = format!("--no-systemd --ip 127.0.0.1 {ports} --data-dir {}", dir.path().display());
+    let host = plan(&flags, None, "").unwrap();
+    fs::create_dir_all(host.work_dir(ServerKind::Master)).unwrap();
+
+    let server = Server::start(bootstrap::build_config(&host)).await.unwrap();
+    let steps = async {
+        enroll::retry(host.flags.timeout, &|| Box::pin(bootstrap::replace_admin_token(&host))).await.unwrap();
+        let valid = enroll::read_admin_file(&host).unwrap();
+        let id = JoinToken::parse(&valid.token).unwrap().id;
+
+        let error = enroll::write_admin_file_with_id(&host, id).await.unwrap_err();
+        assert!(error.to_string().contains("new token"), "{error:#}");
+        assert_eq!(enroll::read_admin_file(&host).unwrap(), valid);
+    };
+    Box::pin(server.run_until(steps)).await.unwrap();
 }
