@@ -104,7 +104,8 @@ pub(super) async fn start_own_agent(
     }
 
     let client = connect(plan, admin)?;
-    let access = create_token(&client, ServerKind::Agent, OWN_AGENT_TOKEN_TTL, Some(1)).await?;
+    let creation = create_token(&client, ServerKind::Agent, OWN_AGENT_TOKEN_TTL, Some(1));
+    let access = run_until_signal(Box::pin(creation), signals.next()).await?;
     let token = JoinToken::parse(&access.token)?;
     let result = start_agent(plan, &plan.address(ServerKind::Master).to_string(), &token, signals).await;
 
@@ -179,6 +180,18 @@ async fn run_until_ready<T>(
         service.disable()?;
     }
     result
+}
+
+/// Runs a step that needs no cleanup, unless a signal has arrived or does so meanwhile.
+pub(super) async fn run_until_signal<T>(
+    step: LocalBoxFuture<'_, anyhow::Result<T>>,
+    signal: impl Future<Output = ()>,
+) -> anyhow::Result<T> {
+    tokio::select! {
+        biased;
+        () = signal => Err(anyhow!("interrupted; this host's master keeps running, so repeat the command to finish")),
+        result = step => result,
+    }
 }
 
 async fn wait_for_exit(service: &mut Service) {

@@ -113,7 +113,10 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
     let mut signals = ShutdownSignals::listen()?;
     let admin = enroll::start_master(&plan, None, &mut signals).await?;
     enroll::start_own_agent(&plan, &admin, &mut signals).await?;
-    let invitation = invite::create(&enroll::connect(&plan, &admin)?, invite_flags).await?;
+
+    let client = enroll::connect(&plan, &admin)?;
+    let creation = invite::create(&client, invite_flags);
+    let invitation = enroll::run_until_signal(Box::pin(creation), signals.next()).await?;
 
     output::print_status(&format!(
         "Keep a copy of {}/security/sealing.key: restoring a backup needs it.\n",
@@ -148,7 +151,8 @@ async fn join(args: &JoinArgs) -> anyhow::Result<()> {
         enroll::start_agent(&plan, &args.address, &token, &mut signals).await?;
     } else {
         let admin = enroll::start_master(&plan, Some(&token), &mut signals).await?;
-        admission::ensure_same_cluster(&args.address, &admin.ca_cert).await?;
+        let check = admission::ensure_same_cluster(&args.address, &admin.ca_cert);
+        enroll::run_until_signal(Box::pin(check), signals.next()).await?;
         enroll::start_own_agent(&plan, &admin, &mut signals).await?;
     }
     output::print_status("This host has joined. `tepui status` on a master's host shows the cluster.");

@@ -1,6 +1,7 @@
 //! Tests of the plan, the units and the guards of `tepui cluster`.
 
 use std::fs;
+use std::future::{pending, ready};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -185,4 +186,11 @@ async fn a_token_whose_id_is_taken_does_not_replace_a_valid_one() {
         assert_eq!(enroll::read_admin_file(&host).unwrap(), valid);
     };
     Box::pin(server.run_until(steps)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_signal_ends_a_late_step_even_if_that_is_ready() {
+    assert!(enroll::run_until_signal::<()>(Box::pin(pending()), ready(())).await.is_err());
+    assert!(enroll::run_until_signal::<()>(Box::pin(ready(Ok(()))), ready(())).await.is_err());
+    assert!(enroll::run_until_signal::<()>(Box::pin(ready(Ok(()))), pending()).await.is_ok());
 }
