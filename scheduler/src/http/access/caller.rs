@@ -18,6 +18,7 @@ use crate::http::middleware::auth::{Principal, Realm};
 use crate::http::response::respond;
 use crate::runtime::handle::EventLoopHandle;
 use crate::security::audit::{AuditRecord, sanitize};
+use crate::security::host_token;
 use crate::view::viewer::{Identity, Viewer};
 
 pub(super) const FENCED_REASON: &str = "the token is not that of a driver's current generation; a driver that has been replaced or has ended must exit";
@@ -208,7 +209,9 @@ impl Caller {
             Proof::None | Proof::RegisterToken(_) => return None,
         };
 
-        let principal = self.viewer.acting_principal(&app.applied_state.latest().registry)?.to_owned();
+        let registry = &app.applied_state.latest().registry;
+        let principal = self.viewer.acting_principal(registry)?.to_owned();
+        let token_id = token_id.map(|id| host_token::format_reference(registry, &id));
         let expires_ms = until_ms.min(expires_ms.unwrap_or(u64::MAX));
         let claims = Claims { principal, token_id, expires_ms };
         Some((signed::sign(&*app.security.sealing_key()?, audience, &claims), expires_ms))

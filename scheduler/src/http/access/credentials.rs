@@ -11,7 +11,7 @@ use tepui_tls::{JoinToken, constant_time_eq, digest};
 
 use super::signed::{self, Audience, Claims};
 use crate::http::App;
-use crate::security::Security;
+use crate::security::{Security, host_token};
 use crate::view::viewer::Identity;
 
 pub(super) const REGISTER_TOKEN_HEADER: &str = "tepui-register-token";
@@ -145,8 +145,14 @@ pub(super) fn verify_signed(
         {
             Verification::Unknown
         }
-        Some(Claims { principal, token_id, expires_ms }) => {
-            confirm(app, registry, &principal, token_id, Some(expires_ms))
+        Some(Claims { principal, token_id: None, expires_ms }) => {
+            confirm(app, registry, &principal, None, Some(expires_ms))
+        }
+        Some(Claims { principal, token_id: Some(reference), expires_ms }) => {
+            match host_token::resolve_reference(registry, &reference) {
+                Some(id) => confirm(app, registry, &principal, Some(id), Some(expires_ms)),
+                None => Verification::Unknown,
+            }
         }
         None => Verification::Unknown,
     }
