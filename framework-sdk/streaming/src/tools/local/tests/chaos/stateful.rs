@@ -143,10 +143,13 @@ impl Workload {
             Grouping::Hopping => "[window]\nsize = '6h'\nevery = '3h'\noffset = '-1h'".to_owned(),
             Grouping::Sessions => format!("[window]\nsession_gap = '{GAP_HOURS}h'"),
         };
-        // Under these rules a finite job emits each update, as an endless one does.
+        Job::from_toml_str(&text).unwrap().with_base(root).unwrap().with_rules(self.rules())
+    }
+
+    /// Under the earlier rules a finite job emits each update, as an endless one does.
+    fn rules(&self) -> Rules {
         let is_running = matches!(self.grouping, Grouping::Running | Grouping::Expiring);
-        let rules = if is_running { Rules::V2 } else { Rules::V3 };
-        Job::from_toml_str(&text).unwrap().with_base(root).unwrap().with_rules(rules)
+        if is_running { Rules::V2 } else { Rules::V3 }
     }
 
     /// Returns the day or hopping windows that include `hour` and are open at `watermark`.
@@ -171,7 +174,8 @@ impl Workload {
 
     fn expected(&self, policy: &WatermarkPolicy) -> Outcome {
         let mut tracker = WatermarkTracker::default();
-        let mut reached_ms = None;
+        // Under the earlier rules, the unread part of a file does not hold the watermark.
+        let mut reached_ms = (self.rules() == Rules::V2).then_some(i64::MAX);
         let context =
             BatchContext { clock_ms: i64::MAX, unread: [("", None)].into(), ..BatchContext::default() };
         let (mut outcome, mut kept, mut watermark) = (Outcome::default(), Vec::new(), i64::MIN);
