@@ -53,16 +53,18 @@ COPY source FROM 'in/rows.csv' (HEADER, AUTO_DETECT false);
 COPY labels FROM 'labels.csv' (HEADER, AUTO_DETECT false);
 ";
 
-/// A query. Its two texts differ only if it uses windows or event time, which DuckDB lacks.
+/// A query. Its two texts differ only where DuckDB needs other words for the same meaning.
 #[derive(Clone)]
 pub(super) struct Query {
     pub(super) tepui: String,
     pub(super) duckdb: String,
+    /// The zone that the job takes from its windows. DuckDB's session gets the same one.
+    pub(super) zone: Option<&'static str>,
 }
 
 impl Query {
     pub(super) fn same(sql: &str) -> Self {
-        Self { tepui: sql.trim().to_owned(), duckdb: sql.trim().to_owned() }
+        Self { tepui: sql.trim().to_owned(), duckdb: sql.trim().to_owned(), zone: None }
     }
 
     fn is_ordered(&self) -> bool {
@@ -99,9 +101,12 @@ impl Comparison<'_> {
         // One thread keeps the input order, on which the results without an `ORDER BY` depend.
         let mut script =
             format!("SET autoinstall_known_extensions = false;\nSET threads = 1;\n{}", self.schema);
-        for (index, Query { duckdb, .. }) in queries.iter().enumerate() {
+        for (index, Query { duckdb, zone, .. }) in queries.iter().enumerate() {
+            let zone = zone.unwrap_or("UTC");
             script += &format!(
-                "CREATE OR REPLACE TABLE result AS {duckdb};\n\
+                "SET TimeZone = '{zone}';\n\
+                 CREATE OR REPLACE TABLE result AS {duckdb};\n\
+                 SET TimeZone = 'UTC';\n\
                  COPY (SELECT json_array(*COLUMNS(*)) AS fields FROM result) TO 'expected-{index}.json';\n"
             );
         }

@@ -132,9 +132,11 @@ async fn everyday_queries_agree_with_duckdb() {
 
     let (_, statements) = include_str!("everyday.sql").split_once('\n').unwrap();
     let mut queries: Vec<Query> = statements.split_terminator(";\n").map(Query::same).collect();
-    queries.extend(
-        ESTIMATES.map(|(tepui, duckdb)| Query { tepui: tepui.to_owned(), duckdb: duckdb.to_owned() }),
-    );
+    queries.extend(ESTIMATES.map(|(tepui, duckdb)| Query {
+        tepui: tepui.to_owned(),
+        duckdb: duckdb.to_owned(),
+        zone: None,
+    }));
     queries.push(Query::same(&super::wide::write_statement()));
     let differing = DIFFERENCES.map(|(sql, _)| Query::same(sql));
     let mut results = comparison.run(&[queries.as_slice(), &differing].concat()).await;

@@ -1,7 +1,7 @@
 //! Seeded generator of tables and of well-typed queries.
 //!
 //! A query has the same text in Tepui and in DuckDB, except for windows and for `first` and `last`, which go by event
-//! time. DuckDB gets a plain query that spells out their definitions.
+//! time. DuckDB gets a plain query that spells out their definitions, and casts where its types differ.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -166,7 +166,8 @@ impl Generator {
         };
         Query {
             tepui: format!("WITH q AS ({input}) {}", query.tepui),
-            duckdb: format!("WITH q AS ({input}) {}", query.duckdb),
+            duckdb: adapt_types(&format!("WITH q AS ({input}) {}", query.duckdb), query.zone),
+            zone: query.zone,
         }
     }
 
@@ -194,7 +195,7 @@ impl Generator {
             "SELECT id, s, {value} AS x, row_number() OVER (PARTITION BY {key}{window} ORDER BY {by} {direction}, id, s) \
              AS n FROM q {filter}"
         ));
-        Query { duckdb: tepui.replace("date_bin", "time_bucket"), tepui }
+        Query { duckdb: tepui.replace("date_bin", "time_bucket"), tepui, zone: None }
     }
 
     fn generate_projection(&mut self, filter: &str) -> String {
@@ -262,6 +263,7 @@ impl Generator {
 
     fn generate_windows(&mut self, filter: &str) -> Query {
         let (key, x) = (self.generate_value(1), self.generate_aggregate());
+        let reference_x = subtract_in_utc(&x);
         let (y, reference_y) = self.generate_timed_aggregate();
         let (window, bounds, rows) = self.pick(&WINDOWS);
         let having = self.pick(&["", "HAVING count(*) > 1", "HAVING n < 3 OR x IS NULL"]);
@@ -278,13 +280,42 @@ impl Generator {
             ),
             duckdb: format!(
                 ", r AS (SELECT *, {key} AS k FROM q {filter}) SELECT * FROM (
-                 SELECT {bounds} k, count(*) AS n, {x} AS x, {reference_y} AS y
+                 SELECT {bounds} k, count(*) AS n, {reference_x} AS x, {reference_y} AS y
                  FROM ({rows}) GROUP BY k, w {having}) {}",
                 top(", k NULLS FIRST")
             ),
+            zone: window.contains(WINDOW_ZONE).then_some(WINDOW_ZONE),
         }
     }
 }
+
+/// Gives a query for DuckDB the types with which it computes what PostgreSQL would.
+fn adapt_types(sql: &str, zone: Option<&str>) -> String {
+    // A decimal times a `BIGINT` has 37 digits. `CASE` and `coalesce` would then drop places to stay within 38.
+    let sql = sql.replace(") * i", ") * i::SMALLINT");
+    if zone.is_none() {
+        return sql;
+    }
+
+    // Only a `TIMESTAMPTZ` follows the session's zone.
+    format!(
+        "WITH source AS (SELECT * REPLACE (timezone('UTC', t) AS t) FROM main.source) SELECT * FROM ({})",
+        sql.replace("TIMESTAMP '", "TIMESTAMPTZ '")
+    )
+}
+
+/// Makes `max(…) - min(…)` of times the elapsed time, as in PostgreSQL. DuckDB counts its days on the wall clock.
+fn subtract_in_utc(aggregate: &str) -> String {
+    match aggregate.split_once(" - min") {
+        Some((latest, arguments)) if latest.starts_with("max(") => {
+            format!("timezone('UTC', {latest}) - timezone('UTC', min{arguments})")
+        }
+        _ => aggregate.to_owned(),
+    }
+}
+
+/// The zone that one of `WINDOWS` names. It applies to all expressions of that query.
+const WINDOW_ZONE: &str = "Europe/Berlin";
 
 /// A window in Tepui; and in DuckDB its bounds, and a query that assigns the rows of `r` to windows `w`.
 const WINDOWS: [(&str, &str, &str); 7] = [
@@ -306,9 +337,8 @@ const WINDOWS: [(&str, &str, &str); 7] = [
     ),
     (
         ", date_bin(INTERVAL '1 day', t, 'Europe/Berlin')",
-        "timezone('UTC', timezone('Europe/Berlin', w)) AS window_start,
-         timezone('UTC', timezone('Europe/Berlin', w + INTERVAL 1 DAY)) AS window_end,",
-        "SELECT *, date_trunc('day', timezone('Europe/Berlin', timezone('UTC', t))) AS w FROM r",
+        "w AS window_start, w + INTERVAL 1 DAY AS window_end,",
+        "SELECT *, date_trunc('day', t) AS w FROM r",
     ),
     (
         ", hop(t, INTERVAL '4 hours', INTERVAL '12 hours')",
