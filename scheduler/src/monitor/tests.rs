@@ -231,11 +231,16 @@ fn only_recent_successive_failures_are_a_crash_loop() {
 
 #[test]
 fn tasks_without_an_exit_status_are_a_crash_loop_unless_their_agent_was_away() {
-    for (reregistered_wall_ms, problems) in [(6_000, 0), (500, 1)] {
+    let returned = AgentRecord { reregistered_wall_ms: 6_000, ..Default::default() };
+    let unreachable = AgentRecord { unreachable_ms: Some(1), ..Default::default() };
+    let steady = AgentRecord { reregistered_wall_ms: 500, ..Default::default() };
+
+    // A new leader reads the history again, when the agent may have been replaced.
+    for (agent, problems) in [(Some(returned), 0), (Some(unreachable), 0), (None, 0), (Some(steady), 1)] {
         let mut registry = Registry::default();
-        registry
-            .agents
-            .insert("a".into(), Arc::new(AgentRecord { reregistered_wall_ms, ..Default::default() }));
+        if let Some(agent) = agent {
+            registry.agents.insert("a".into(), Arc::new(agent));
+        }
         registry.frameworks.insert("f".into(), Arc::default());
         let mut watcher = TaskWatcher::default();
         watcher.update(&registry, 0);

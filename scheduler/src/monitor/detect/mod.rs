@@ -60,10 +60,14 @@ pub(super) fn is_failure(attempt: &Attempt) -> bool {
         && !matches!(attempt.state(), TaskState::TaskFinished | TaskState::TaskKilled)
 }
 
-/// Returns whether an agent has re-registered after this time. A task that started then and left no exit status has
-/// probably ended with its host, which is not a crash of its own.
-fn has_returned_since(registry: &Registry, agent: &AgentId, time_ms: u64) -> bool {
-    registry.agents.get(agent).is_some_and(|record| record.reregistered_wall_ms > time_ms)
+/// Returns whether an agent is removed or unreachable, or has re-registered after this time. A task that started then
+/// and left no exit status has probably ended with its host, which is not a crash of its own.
+fn was_away_since(registry: &Registry, agent: &AgentId, time_ms: u64) -> bool {
+    match registry.agents.get(agent) {
+        Some(record) => record.unreachable_ms.is_some() || record.reregistered_wall_ms > time_ms,
+        // A record that names no agent says nothing about a host.
+        None => !agent.as_str().is_empty(),
+    }
 }
 
 /// Returns whether another failure is still to be expected after two at these times.

@@ -17,7 +17,7 @@ use tepui_scheduler_core::registry::TaskRow;
 use tepui_std_ext::text::format_count;
 
 use super::volumes::has_lost_volume;
-use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_recurring};
+use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_recurring, was_away_since};
 use crate::monitor::history::Event;
 use crate::monitor::object::{Subject, abridge, quote, shorten, task_ref};
 use crate::monitor::problem::{self, Cause, Problem, Severity};
@@ -129,7 +129,7 @@ impl TaskWatcher {
         );
 
         let has_vanished = statuses.last()?.reason() == Reason::ExecutorTerminated;
-        if has_vanished && has_returned_since(registry, &row.agent, started_ms) {
+        if has_vanished && was_away_since(registry, &row.agent, started_ms) {
             return Some(event.at(last_ms));
         }
 

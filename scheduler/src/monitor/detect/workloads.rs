@@ -13,7 +13,7 @@ use tepui_std_ext::text::format_count;
 
 use super::placement::{Need, PlacementExplainer};
 use super::verdicts::{DriverWait, list_driver_waits, list_impaired_agents};
-use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, has_returned_since, is_failure, is_recurring};
+use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring, was_away_since};
 use crate::monitor::jobs::{role_of, status_command, with_drivers};
 use crate::monitor::object::{Subject, agent_ref, find_driver, object_ref, quote, shorten};
 use crate::monitor::problem::{self, Cause, Problem};
@@ -506,7 +506,5 @@ impl Detector<'_> {
 fn has_ended_with_host(registry: &Registry, attempt: &Attempt) -> bool {
     let exit = attempt.outcome.as_ref().and_then(|outcome| outcome.exit_code.or(outcome.signal));
     let agent = ids::from_wire(attempt.agent_id.as_ref());
-    let is_lost = registry.is_gone(&agent)
-        || registry.agents.get(&agent).is_some_and(|record| record.unreachable_ms.is_some());
-    exit.is_none() && (is_lost || has_returned_since(registry, &agent, attempt.started_at_ms()))
+    exit.is_none() && was_away_since(registry, &agent, attempt.started_at_ms())
 }
