@@ -271,6 +271,10 @@ impl HostCluster {
             .join("\n")
     }
 
+    pub(super) fn began_as_release(&self) -> bool {
+        self.deployment.release.is_some()
+    }
+
     /// Returns whether the cluster began before 0.3.0, so that streams need a shared directory and list no receivers.
     pub(super) fn is_older_release(&self) -> bool {
         self.deployment.needs_shared_directory || std::env::var_os("TEPUI_HOSTS_SHARED").is_some()

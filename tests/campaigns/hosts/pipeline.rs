@@ -28,7 +28,8 @@ const JOB: &str = "
     source.on_bad_record = 'dead_letter'
     source.null_values = ['', 'NA']
     source.columns = [{ name = 'carrier' }, { name = 'dep_delay', type = 'int' }, { name = 'time_hour', type = 'time' }]
-    source.event_time = { column = 'time_hour', watermark_delay = '3d', max_idle = '1s' }
+    source.event_time.column = 'time_hour'
+    source.event_time.watermark_delay = '3d'
     window.size = '1d'
     aggregate.keys = ['carrier']
     aggregate.values = [
@@ -240,7 +241,14 @@ impl Pipeline {
     }
 
     async fn submit(&mut self) -> anyhow::Result<()> {
-        let job = format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", self.database.url());
+        let mut job =
+            format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", self.database.url());
+
+        // This shortens the wait for the last windows. Releases before 0.4.0 refuse the key.
+        if !self.cluster.began_as_release() {
+            job.push_str("\nsource.event_time.max_idle = '1s'");
+        }
+
         self.cluster.submit(self.job_name, &job, "")?;
         self.wait_until_healthy().await
     }
