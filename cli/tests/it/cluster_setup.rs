@@ -1,6 +1,8 @@
 //! Test of `tepui cluster` without systemd. `.ci/systemd` tries it with systemd.
 
+use std::net::TcpListener;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -40,15 +42,55 @@ impl TestHost {
         // The command has no shell.
         self.run(&format!("{} {}", line.replace("<<<", "--token"), self.flags)).await
     }
-}
 
-impl Drop for TestHost {
-    fn drop(&mut self) {
+    fn kill_servers(&self) {
         let settings_file = self.path().join("etc/tepui.toml");
         for pid in find_processes(&[("TEPUI_CONFIG", settings_file.as_path())]) {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
+}
+
+impl Drop for TestHost {
+    fn drop(&mut self) {
+        self.kill_servers();
+    }
+}
+
+/// Stops a host and deletes its settings, as a purge of the package does.
+async fn purge(host: &TestHost) -> anyhow::Result<()> {
+    host.kill_servers();
+    std::fs::remove_dir_all(host.path().join("etc"))?;
+
+    let ports_are_free = async {
+        for port in host.flags.split_whitespace().filter_map(|word| word.parse::<u16>().ok()) {
+            while TcpListener::bind(("127.0.0.1", port)).is_err() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+    };
+    Ok(tokio::time::timeout(Duration::from_mins(1), ports_are_free).await?)
+}
+
+/// `join` needs a token with a use left.
+async fn check_join_after_purge(host: &TestHost, join: &str) -> anyhow::Result<()> {
+    purge(host).await?;
+    let refused = host.set_up("cluster init").await?.ensure_failure()?;
+    assert!(refused.stderr.contains("To keep using the data"), "{refused}");
+
+    let without_data = format!("{join} {}", host.flags.replace("--data-dir data", "--data-dir empty"));
+    let refused = host.run(&without_data.replace("<<<", "--token")).await?.ensure_failure()?;
+    assert!(refused.stderr.contains("tepui raft remove"), "{refused}");
+    assert!(!host.path().join("etc").exists());
+
+    let other = TestHost::new()?;
+    std::os::unix::fs::symlink(host.path().join("data"), other.path().join("data"))?;
+    let refused = other.set_up(join).await?.ensure_failure()?;
+    assert!(refused.stderr.contains("listened on"), "{refused}");
+
+    let joined = host.set_up(join).await?.ensure_exit_code(0)?;
+    assert_eq!(joined.stderr.matches("keeps its data").count(), 2, "{joined}");
+    Ok(())
 }
 
 #[tokio::test]
@@ -90,6 +132,9 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
             assert!(!host.path().join(file).exists(), "{file}");
         }
     }
+
+    let join_again = invitation.lines().find_map(|line| line.strip_prefix("    tepui ")).unwrap();
+    Box::pin(check_join_after_purge(second, join_again)).await?;
 
     let status = third.run("security status --output json").await?.ensure_success()?;
     let status: serde_json::Value = serde_json::from_str(&status)?;

@@ -2,6 +2,7 @@
 //!
 //! It also does all that `tepui drivers` does, with the same JSON keys and exit codes, because scripts use it for that.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use crate::output::{self, Format, format_fields, megabytes, quantity};
 use crate::watch::WatchFlag;
 
 const GUIDE: &str = "docs/operations/troubleshooting.md";
+const PACKAGED_GUIDE: &str = "/usr/share/doc/tepui/operations/troubleshooting.md";
 const OVERVIEW_PATH: &str = "/tepui/v1/view/overview";
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -190,6 +192,7 @@ fn format_master(master: &MasterRow) -> String {
 
 /// Formats a list of problems, each followed by an empty line.
 pub(crate) fn format_problems(problems: &[Problem]) -> String {
+    let guide = if Path::new(PACKAGED_GUIDE).exists() { PACKAGED_GUIDE } else { GUIDE };
     let format_problem = |problem: &Problem| {
         format_fields(&[
             (
@@ -201,7 +204,7 @@ pub(crate) fn format_problems(problems: &[Problem]) -> String {
             ("  why", problem.why.clone()),
             ("  fix", problem.remedy.clone()),
             ("  run", problem.command.clone()),
-            ("  see", format!("{GUIDE}#{}", problem.anchor)),
+            ("  see", format!("{guide}#{}", problem.anchor)),
         ]) + "\n"
     };
     problems.iter().map(format_problem).collect()

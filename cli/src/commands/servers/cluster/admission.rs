@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use reqwest::StatusCode;
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use tepui_http::join::{JOIN_PATH, JoinRequest, POLICY_PATH, Policy, RENEW_PATH};
+use tepui_proto::recordio::Decoder;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{CertificateInfo, JoinToken, Tls};
 
 use super::plan::{HostPlan, ServerKind};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_RECORD_BYTES: usize = 64 * 1024;
 
 /// The public part of the security state of an agent that has joined.
 #[derive(Deserialize)]
@@ -25,6 +27,32 @@ struct AgentState {
 #[derive(Deserialize)]
 struct AgentIdentity {
     chain: String,
+}
+
+/// The public part of a master's security state.
+#[derive(Deserialize)]
+struct MasterState {
+    authorities: Vec<Authority>,
+}
+
+#[derive(Deserialize)]
+struct Authority {
+    certificate: String,
+}
+
+/// A record of the leader discovery stream.
+#[derive(Deserialize)]
+struct LeaderUpdate {
+    #[serde(default)]
+    masters: Vec<String>,
+}
+
+fn read_master_ca_certs(plan: &HostPlan) -> anyhow::Result<String> {
+    let path = plan.security_file(ServerKind::Master);
+    let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+    let state: MasterState =
+        serde_json::from_slice(&bytes).with_context(|| format!("parse {}", path.display()))?;
+    Ok(state.authorities.into_iter().map(|authority| authority.certificate).collect())
 }
 
 /// The agent itself reports a corrupt file when it starts.
@@ -40,14 +68,29 @@ pub(super) fn has_keys(plan: &HostPlan, kind: ServerKind) -> bool {
     }
 }
 
+/// Returns whether a join takes over the data of a server whose settings are gone, as after a purge of the package.
+/// [`check_join`] refuses the data of another cluster.
+pub(super) fn adopts_data(plan: &HostPlan, kind: ServerKind) -> bool {
+    plan.contact.is_some()
+        && plan.servers.contains(&kind)
+        && !plan.is_configured(kind)
+        && has_keys(plan, kind)
+}
+
 /// Checks the address and, unless the host has joined already, the token.
 pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken) -> anyhow::Result<()> {
     let tls = Tls::pinned(token.pin);
     probe(&tls, address).await.with_context(|| {
-        format!("found no master of the token's cluster at {address}; check the address, the firewall and the clock")
+        format!(
+            "found no master of the token's cluster at {address}; check the token, the address, the firewall \
+             and the clock"
+        )
     })?;
     if let Some(state) = read_agent_state(plan) {
         ensure_same_cluster(address, &state.policy.ca_certs.concat()).await?;
+    }
+    if adopts_data(plan, ServerKind::Master) {
+        ensure_same_cluster(address, &read_master_ca_certs(plan)?).await?;
     }
 
     let master = plan.servers.contains(&ServerKind::Master);
@@ -63,6 +106,7 @@ pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken
     let request = JoinRequest { token: Some(token.encode()), master, ..JoinRequest::default() };
     let response = post(&tls, address, JOIN_PATH, &request).await?;
     match response.status() {
+        StatusCode::BAD_REQUEST if master => ensure_address_is_free(plan, &tls, address).await,
         StatusCode::BAD_REQUEST => Ok(()),
         StatusCode::FORBIDDEN => bail!(
             "{address} refuses the token: {}\n`tepui cluster invite` on a master's host prints new commands, with and \
@@ -70,6 +114,41 @@ pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken
             response.text().await?.trim()
         ),
         status => bail!("{address} returned {status}; repeat the command when the cluster has a leader"),
+    }
+}
+
+/// Fails if a new master has the address of a member. The leader refuses that too, but only after the installation.
+async fn ensure_address_is_free(plan: &HostPlan, tls: &Tls, address: &str) -> anyhow::Result<()> {
+    let dir = plan.work_dir(ServerKind::Master);
+    if dir.join("raft").exists() || dir.join("rejoin-request.json").exists() {
+        // This is the member itself, or replaces it.
+        return Ok(());
+    }
+
+    let own = plan.address(ServerKind::Master).to_string();
+    let masters =
+        list_masters(tls, address).await.with_context(|| format!("list the masters at {address}"))?;
+    ensure!(
+        !masters.contains(&own),
+        "the cluster already has a master at {own}, whose data is not in {}; mount its disk or set --data-dir. If the \
+         data is lost, run `tepui raft remove NODE` on another master's host, with the number from `tepui raft \
+         status`, and repeat the command. A lost agent of this host stays listed until `tepui agents gone`",
+        dir.display()
+    );
+    Ok(())
+}
+
+async fn list_masters(tls: &Tls, address: &str) -> anyhow::Result<Vec<String>> {
+    let request = build_client(tls)?.get(format!("https://{address}/tepui/v1/masters"));
+    let mut response = request.header(ACCEPT, "application/json").send().await?.error_for_status()?;
+
+    let mut decoder = Decoder::new(MAX_RECORD_BYTES);
+    loop {
+        let chunk = response.chunk().await?.context("the response has no record")?;
+        decoder.push(&chunk);
+        if let Some(record) = decoder.next_record()? {
+            return Ok(serde_json::from_slice::<LeaderUpdate>(&record)?.masters);
+        }
     }
 }
 

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use nix::unistd::Uid;
 use tepui_agent::FindingStatus;
+use tepui_views::cluster::MasterEndpoint;
 
-use super::admission::has_keys;
+use super::admission::{adopts_data, has_keys};
 use super::plan::{HostPlan, ServerKind, read_or_empty};
 use crate::output;
 
@@ -15,6 +16,8 @@ use crate::output;
 const UNUSABLE_DIRS: [&str; 6] = ["/home", "/root", "/run", "/tmp", "/var/tmp", "/dev"];
 /// The units raise this limit.
 const OPEN_FILES_CHECK: &str = "open files";
+/// The Debian package leaves this copy when it is purged.
+const SAVED_SETTINGS: &str = "/var/lib/tepui/tepui.toml.saved";
 
 pub(super) fn check_host(plan: &HostPlan) -> anyhow::Result<()> {
     if !plan.flags.no_systemd {
@@ -26,13 +29,48 @@ pub(super) fn check_host(plan: &HostPlan) -> anyhow::Result<()> {
     if plan.servers.contains(&ServerKind::Agent) {
         check_agent(plan)?;
     }
-    if plan.contact.is_some()
+    if adopts_data(plan, ServerKind::Master) {
+        check_former_address(plan)?;
+    } else if plan.contact.is_some()
         && plan.servers.contains(&ServerKind::Master)
         && !plan.is_configured(ServerKind::Master)
     {
         ensure_empty(plan, ServerKind::Master)?;
     }
     Ok(())
+}
+
+/// The other masters know a master only at its former address, where the original of a copy may also still run.
+fn check_former_address(plan: &HostPlan) -> anyhow::Result<()> {
+    let dir = plan.work_dir(ServerKind::Master);
+    let text = read_or_empty(&dir.join("endpoint.json"))?;
+    let Ok(MasterEndpoint { api, peer, .. }) = serde_json::from_str(&text) else { return Ok(()) };
+
+    let own_api = plan.address(ServerKind::Master).to_string();
+    let own_peer = SocketAddr::new(plan.ip, plan.peer_port).to_string();
+    ensure!(
+        api == own_api && peer == own_peer,
+        "the master of {} listened on {api} and {peer}; set --ip, --port and --peer-port to match, or {}",
+        dir.display(),
+        describe_restore(plan)
+    );
+    Ok(())
+}
+
+pub(super) fn report_adopted_data(plan: &HostPlan) {
+    for &kind in plan.servers.iter().filter(|kind| adopts_data(plan, **kind)) {
+        output::print_status(&format!(
+            "warning: the {kind} keeps its data in {}, but gets default settings; if you had changed them, {} and \
+             restart it",
+            plan.work_dir(kind).display(),
+            describe_restore(plan)
+        ));
+    }
+}
+
+fn describe_restore(plan: &HostPlan) -> String {
+    let source = if Path::new(SAVED_SETTINGS).exists() { SAVED_SETTINGS } else { "a backup" };
+    format!("restore {} from {source}", plan.settings_file().display())
 }
 
 fn check_systemd(plan: &HostPlan) -> anyhow::Result<()> {
@@ -126,7 +164,7 @@ fn check_ports(plan: &HostPlan) -> anyhow::Result<()> {
 }
 
 fn check_agent(plan: &HostPlan) -> anyhow::Result<()> {
-    if plan.is_configured(ServerKind::Agent) {
+    if plan.is_configured(ServerKind::Agent) || adopts_data(plan, ServerKind::Agent) {
         return Ok(());
     }
     ensure_empty(plan, ServerKind::Agent)?;
@@ -156,9 +194,11 @@ pub(super) fn ensure_empty(plan: &HostPlan, kind: ServerKind) -> anyhow::Result<
     for entry in dir.read_dir().with_context(|| format!("list {}", dir.display()))? {
         ensure!(
             entry?.file_name() == "lost+found",
-            "{} is not empty, but {} has no [{kind}]; move the directory away or choose another --data-dir",
+            "{} is not empty, but {} has no [{kind}]. To keep using the data, {}. For a new {kind} without that \
+             data, choose another --data-dir",
             dir.display(),
-            plan.settings_file().display()
+            plan.settings_file().display(),
+            describe_restore(plan)
         );
     }
     Ok(())

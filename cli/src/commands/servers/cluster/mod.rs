@@ -127,10 +127,14 @@ async fn init(flags: &HostFlags, invite_flags: &InviteFlags) -> anyhow::Result<(
 
 async fn join(args: &JoinArgs) -> anyhow::Result<()> {
     let token = match &args.token {
-        Some(text) => JoinToken::parse(text)?,
-        None => JoinToken::parse(&read_token(args.token_file.as_deref())?)
-            .context("read the token from standard input")?,
+        Some(text) => JoinToken::parse(text),
+        None => JoinToken::parse(&read_token(args.token_file.as_deref())?),
     };
+    // The parser's own advice is for a token from `tepui token create`.
+    let token = token.ok().context(
+        "the token is missing, truncated or not of the form tepui1.PIN.ID.SECRET; copy a whole command from `tepui \
+         cluster invite` on a master's host",
+    )?;
     let servers = if args.agent_only { vec![ServerKind::Agent] } else { args.host.servers() };
 
     let plan = HostPlan::read(&args.host, Some(&args.address), servers)?;
@@ -138,6 +142,7 @@ async fn join(args: &JoinArgs) -> anyhow::Result<()> {
     checks::check_data(&plan)?;
     admission::check_join(&plan, &args.address, &token).await?;
     let installation = install::Installation::prepare(&plan)?;
+    checks::report_adopted_data(&plan);
     if args.host.dry_run {
         return output::print_text(&installation.describe());
     }
