@@ -7,8 +7,10 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, SocketAddrV4};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use socket2::{Domain, Protocol, Socket, Type};
+use tepui::cluster::{NODE_VARIABLE, find_processes};
 
 use super::network::Site;
 
@@ -91,24 +93,48 @@ fn find_in_table(table: &str, local: u16, remote: u16) -> Option<u32> {
 
 fn server_with(inode: u32, work_dirs: &[(Site, String)]) -> Option<Site> {
     let socket = format!("socket:[{inode}]");
-    let has = |process: &str| {
-        let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten();
-        let mut targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-        targets.any(|target| target.as_os_str() == socket.as_str())
-    };
-    if has("self") {
+    if has_open(std::process::id().cast_signed(), &socket) {
         return None;
     }
-    let variable = tepui::cluster::NODE_VARIABLE;
+
+    let owner = find_owner(&socket, work_dirs)?;
+    let environment = std::fs::read(format!("/proc/{owner}/environ")).ok()?;
     work_dirs.iter().find_map(|(site, work_dir)| {
-        let pids = tepui::cluster::find_processes(&[(variable, Path::new(work_dir))]);
-        pids.into_iter().any(|pid| has(&pid.to_string())).then_some(*site)
+        let marker = format!("{NODE_VARIABLE}={work_dir}");
+        environment.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes()).then_some(*site)
     })
+}
+
+/// Tries the owners of recent connections first, because a search reads the environment of every process.
+fn find_owner(socket: &str, work_dirs: &[(Site, String)]) -> Option<i32> {
+    const MAX_RECENT_OWNERS: usize = 32;
+    static RECENT_OWNERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
+
+    let lock = || RECENT_OWNERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let find_among = |pids: Vec<i32>| pids.into_iter().find(|pid| has_open(*pid, socket));
+    let markers: Vec<_> = work_dirs.iter().map(|(_, dir)| (NODE_VARIABLE, Path::new(dir))).collect();
+
+    let candidates = lock().clone();
+    let owner = find_among(candidates).or_else(|| find_among(find_processes(&markers)))?;
+
+    let mut recent = lock();
+    recent.retain(|pid| *pid != owner);
+    recent.insert(0, owner);
+    recent.truncate(MAX_RECENT_OWNERS);
+    Some(owner)
+}
+
+fn has_open(pid: i32, socket: &str) -> bool {
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
+    let mut targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    targets.any(|target| target.as_os_str() == socket)
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
+    use std::os::fd::OwnedFd;
+    use std::process::Command;
 
     use super::*;
 
@@ -124,6 +150,29 @@ mod tests {
         let work_dirs = [(Site::Agent(0), "/no/such/directory".to_owned())];
         assert_eq!(find(addresses.0, addresses.1, &work_dirs), Site::Clients);
         assert_eq!(inode(local, SocketAddrV4::new(*remote.ip(), 0)), None);
+    }
+
+    #[test]
+    fn a_remembered_process_belongs_only_to_the_site_that_its_environment_names() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let remote = listener.local_addr().unwrap();
+        let client = OwnedFd::from(TcpStream::connect(remote).unwrap());
+        let mut child = Command::new("sh")
+            .args(["-c", "echo; read line"])
+            .env(NODE_VARIABLE, "/second")
+            .stdin(client.try_clone().unwrap())
+            .stdout(client)
+            .spawn()
+            .unwrap();
+        let (mut server, local) = listener.accept().unwrap();
+        server.read_exact(&mut [0]).unwrap();
+
+        let work_dirs = [(Site::Master(0), "/first".to_owned()), (Site::Agent(1), "/second".to_owned())];
+        let sites = [2, 2, 1].map(|count| find(local, remote, &work_dirs[..count]));
+        drop(server);
+        child.wait().unwrap();
+
+        assert_eq!(sites, [Site::Agent(1), Site::Agent(1), Site::Clients]);
     }
 
     #[test]
