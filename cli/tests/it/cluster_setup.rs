@@ -4,10 +4,11 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::cluster::find_processes;
-use tepui_testkit::{CommandOutput, reserve_port, run_command};
+use tepui_testkit::{CommandOutput, eventually, reserve_port, run_command};
 
 /// The directories and ports of one host.
 struct TestHost {
@@ -93,6 +94,44 @@ async fn check_join_after_purge(host: &TestHost, join: &str) -> anyhow::Result<(
     Ok(())
 }
 
+/// Returns the first command of an invitation, which adds a master.
+fn find_join_command(invitation: &str) -> anyhow::Result<&str> {
+    let command = invitation.lines().find_map(|line| line.strip_prefix("    tepui "));
+    command.with_context(|| format!("no command in {invitation}"))
+}
+
+async fn check_join_after_removal(removed: &TestHost, member: &TestHost) -> anyhow::Result<()> {
+    purge(removed).await?;
+    let invitation = member.run("cluster invite --new-masters 1").await?.ensure_success()?;
+    let join = format!("{} --master-only", find_join_command(&invitation)?);
+
+    // A standby learns of the removal a moment after the leader.
+    let dry_run = format!("{join} --dry-run");
+    let refused =
+        eventually("a refusal", || async { removed.set_up(&dry_run).await.ok()?.ensure_failure().ok() });
+    let refused = refused.await?;
+    assert!(refused.stderr.contains("move the directory away"), "{refused}");
+
+    std::fs::rename(removed.path().join("data/master"), removed.path().join("removed"))?;
+    removed.set_up(&join).await?.ensure_success()?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_join_refuses_the_master_data_of_another_cluster() -> anyhow::Result<()> {
+    let member = TestHost::new()?;
+    let stranger = TestHost::new()?;
+    let invitation = member.set_up("cluster init --master-only").await?.ensure_success()?;
+    stranger.set_up("cluster init --master-only").await?.ensure_success()?;
+    purge(&stranger).await?;
+
+    let join = format!("{} --master-only", find_join_command(&invitation)?);
+    let refused = stranger.set_up(&join).await?.ensure_failure()?;
+    assert!(refused.stderr.contains("belongs to a cluster already"), "{refused}");
+    assert!(!stranger.path().join("etc").exists());
+    Ok(())
+}
+
 #[tokio::test]
 async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Result<()> {
     let hosts = [TestHost::new()?, TestHost::new()?, TestHost::new()?, TestHost::new()?];
@@ -133,8 +172,7 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
         }
     }
 
-    let join_again = invitation.lines().find_map(|line| line.strip_prefix("    tepui ")).unwrap();
-    Box::pin(check_join_after_purge(second, join_again)).await?;
+    Box::pin(check_join_after_purge(second, find_join_command(&invitation)?)).await?;
 
     let status = third.run("security status --output json").await?.ensure_success()?;
     let status: serde_json::Value = serde_json::from_str(&status)?;
@@ -145,5 +183,6 @@ async fn hosts_join_with_the_printed_commands_and_keep_no_token() -> anyhow::Res
     assert!(removal.stderr.contains("revoked the administrator's token"), "{removal}");
     let tokens = second.run("token list").await?.ensure_success()?;
     assert_eq!(tokens.lines().filter(|line| line.contains("admin")).count(), 2, "{tokens}");
-    Ok(())
+
+    Box::pin(check_join_after_removal(first, second)).await
 }

@@ -8,14 +8,18 @@ use reqwest::StatusCode;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use tepui_http::join::{JOIN_PATH, JoinRequest, POLICY_PATH, Policy, RENEW_PATH};
-use tepui_proto::recordio::Decoder;
+use tepui_proto::MediaType;
+use tepui_proto::tepui::masters::News;
+use tepui_sdk::event_stream::EventStream;
 use tepui_tls::http::{ProxyPolicy, TimeoutPolicy, TlsPolicy, client_builder};
 use tepui_tls::{CertificateInfo, JoinToken, Tls};
 
 use super::plan::{HostPlan, ServerKind};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-const MAX_RECORD_BYTES: usize = 64 * 1024;
+/// These two are in a master's work directory.
+const RAFT_DIR: &str = "raft";
+const REJOIN_REQUEST_FILE: &str = "rejoin-request.json";
 
 /// The public part of the security state of an agent that has joined.
 #[derive(Deserialize)]
@@ -38,13 +42,6 @@ struct MasterState {
 #[derive(Deserialize)]
 struct Authority {
     certificate: String,
-}
-
-/// A record of the leader discovery stream.
-#[derive(Deserialize)]
-struct LeaderUpdate {
-    #[serde(default)]
-    masters: Vec<String>,
 }
 
 fn read_master_ca_certs(plan: &HostPlan) -> anyhow::Result<String> {
@@ -91,6 +88,7 @@ pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken
     }
     if adopts_data(plan, ServerKind::Master) {
         ensure_same_cluster(address, &read_master_ca_certs(plan)?).await?;
+        ensure_still_member(plan, &tls, address).await?;
     }
 
     let master = plan.servers.contains(&ServerKind::Master);
@@ -120,16 +118,14 @@ pub(super) async fn check_join(plan: &HostPlan, address: &str, token: &JoinToken
 /// Fails if a new master has the address of a member. The leader refuses that too, but only after the installation.
 async fn ensure_address_is_free(plan: &HostPlan, tls: &Tls, address: &str) -> anyhow::Result<()> {
     let dir = plan.work_dir(ServerKind::Master);
-    if dir.join("raft").exists() || dir.join("rejoin-request.json").exists() {
+    if dir.join(RAFT_DIR).exists() || dir.join(REJOIN_REQUEST_FILE).exists() {
         // This is the member itself, or replaces it.
         return Ok(());
     }
 
     let own = plan.address(ServerKind::Master).to_string();
-    let masters =
-        list_masters(tls, address).await.with_context(|| format!("list the masters at {address}"))?;
     ensure!(
-        !masters.contains(&own),
+        !list_masters(tls, address).await?.contains(&own),
         "the cluster already has a master at {own}, whose data is not in {}; mount its disk or set --data-dir. If the \
          data is lost, run `tepui raft remove NODE` on another master's host, with the number from `tepui raft \
          status`, and repeat the command. A lost agent of this host stays listed until `tepui agents gone`",
@@ -138,18 +134,34 @@ async fn ensure_address_is_free(plan: &HostPlan, tls: &Tls, address: &str) -> an
     Ok(())
 }
 
-async fn list_masters(tls: &Tls, address: &str) -> anyhow::Result<Vec<String>> {
-    let request = build_client(tls)?.get(format!("https://{address}/tepui/v1/masters"));
-    let mut response = request.header(ACCEPT, "application/json").send().await?.error_for_status()?;
-
-    let mut decoder = Decoder::new(MAX_RECORD_BYTES);
-    loop {
-        let chunk = response.chunk().await?.context("the response has no record")?;
-        decoder.push(&chunk);
-        if let Some(record) = decoder.next_record()? {
-            return Ok(serde_json::from_slice::<LeaderUpdate>(&record)?.masters);
-        }
+/// Fails if adopted data is that of a removed master, which would exit at every start.
+async fn ensure_still_member(plan: &HostPlan, tls: &Tls, address: &str) -> anyhow::Result<()> {
+    let dir = plan.work_dir(ServerKind::Master);
+    if !dir.join(RAFT_DIR).exists() || dir.join(REJOIN_REQUEST_FILE).exists() {
+        // It joins under a new node ID.
+        return Ok(());
     }
+
+    let own = plan.address(ServerKind::Master).to_string();
+    ensure!(
+        list_masters(tls, address).await?.contains(&own),
+        "{} has the data of a master, but the cluster has none at {own}. If that master was removed, move the \
+         directory away and repeat the command. Otherwise set --ip, --port and --peer-port to its former addresses",
+        dir.display()
+    );
+    Ok(())
+}
+
+async fn list_masters(tls: &Tls, address: &str) -> anyhow::Result<Vec<String>> {
+    let read_news = async {
+        let request = build_client(tls)?.get(format!("https://{address}/tepui/v1/masters"));
+        let response = request.header(ACCEPT, "application/json").send().await?.error_for_status()?;
+        let mut stream = EventStream::<News>::new(response, MediaType::Json);
+        stream.next().await?.context("the response has no record")
+    };
+
+    let news = read_news.await.with_context(|| format!("list the masters at {address}"))?;
+    Ok(news.masters)
 }
 
 pub(super) async fn ensure_same_cluster(address: &str, ca_certs: &str) -> anyhow::Result<()> {

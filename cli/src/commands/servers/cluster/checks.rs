@@ -16,8 +16,9 @@ use crate::output;
 const UNUSABLE_DIRS: [&str; 6] = ["/home", "/root", "/run", "/tmp", "/var/tmp", "/dev"];
 /// The units raise this limit.
 const OPEN_FILES_CHECK: &str = "open files";
-/// The Debian package leaves this copy when it is purged.
-const SAVED_SETTINGS: &str = "/var/lib/tepui/tepui.toml.saved";
+const PACKAGE_SETTINGS: &str = "/etc/tepui/tepui.toml";
+/// The Debian package leaves this copy of its settings when it is purged.
+pub(super) const SAVED_SETTINGS: &str = "/var/lib/tepui/tepui.toml.saved";
 
 pub(super) fn check_host(plan: &HostPlan) -> anyhow::Result<()> {
     if !plan.flags.no_systemd {
@@ -37,6 +38,23 @@ pub(super) fn check_host(plan: &HostPlan) -> anyhow::Result<()> {
     {
         ensure_empty(plan, ServerKind::Master)?;
     }
+    Ok(())
+}
+
+/// Fails if a server would get default settings although its own were saved. They may hold ACLs or isolation.
+pub(super) fn check_saved_settings(plan: &HostPlan, saved_file: &Path) -> anyhow::Result<()> {
+    let Some(kind) = plan.servers.iter().find(|kind| adopts_data(plan, **kind)) else { return Ok(()) };
+    if plan.settings_file() != Path::new(PACKAGE_SETTINGS) {
+        return Ok(());
+    }
+
+    let saved_text = read_or_empty(saved_file)?;
+    ensure!(
+        saved_text.is_empty() || saved_text == plan.stored_text,
+        "this host has the data of its {kind}, and a copy of its former settings. Run `cp -p {} {PACKAGE_SETTINGS}`, \
+         and repeat the `init` or `join` that set it up. For default settings, delete the copy instead",
+        saved_file.display()
+    );
     Ok(())
 }
 

@@ -15,7 +15,7 @@ mod service;
 mod tests;
 mod units;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -141,6 +141,8 @@ async fn join(args: &JoinArgs) -> anyhow::Result<()> {
     checks::check_host(&plan)?;
     checks::check_data(&plan)?;
     admission::check_join(&plan, &args.address, &token).await?;
+    // A removed master is refused first, because its restored settings would start it.
+    checks::check_saved_settings(&plan, Path::new(checks::SAVED_SETTINGS))?;
     let installation = install::Installation::prepare(&plan)?;
     checks::report_adopted_data(&plan);
     if args.host.dry_run {

@@ -10,7 +10,7 @@ use tepui_scheduler::Server;
 use tepui_testkit::reserve_port;
 use tepui_tls::JoinToken;
 
-use super::checks::{check_data, find_missing_mount, resolve_links};
+use super::checks::{check_data, check_saved_settings, find_missing_mount, resolve_links};
 use super::flags::{HostFlags, parse_address, parse_dir};
 use super::plan::{HostPlan, ServerKind};
 use super::{bootstrap, enroll, install, units};
@@ -43,6 +43,31 @@ fn a_repeated_command_takes_omitted_flags_from_the_settings() {
             assert_eq!(second.render_new_settings(), "");
         }
     }
+}
+
+#[test]
+fn kept_data_gets_no_default_settings_while_its_own_are_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = format!("--data-dir {}", dir.path().display());
+    let purged = plan(&flags, CONTACT, "").unwrap();
+    let saved_file = dir.path().join("tepui.toml.saved");
+    let saved_text = purged.render_new_settings();
+
+    // A new server has no settings to lose.
+    fs::write(&saved_file, &saved_text).unwrap();
+    check_saved_settings(&purged, &saved_file).unwrap();
+
+    let keys = purged.security_file(ServerKind::Master);
+    fs::create_dir_all(keys.parent().unwrap()).unwrap();
+    fs::write(keys, "{}").unwrap();
+    let error = check_saved_settings(&purged, &saved_file).unwrap_err().to_string();
+    assert!(error.contains(&format!("cp -p {} /etc/tepui/tepui.toml", saved_file.display())), "{error}");
+
+    let restored = plan(&flags, CONTACT, &saved_text).unwrap();
+    check_saved_settings(&restored, &saved_file).unwrap();
+
+    fs::remove_file(&saved_file).unwrap();
+    check_saved_settings(&purged, &saved_file).unwrap();
 }
 
 #[test]
