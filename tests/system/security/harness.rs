@@ -25,6 +25,9 @@ pub(crate) fn task_user() -> String {
 pub(crate) fn https() -> anyhow::Result<reqwest::Client> {
     tepui_sdk::transport::install_crypto();
     let builder = reqwest::Client::builder().tls_danger_accept_invalid_certs(true).no_proxy();
+
+    // By default, a connection ends after 30 s without progress. A kernel that is short of TCP memory can take longer.
+    let builder = builder.tcp_user_timeout(WAIT_TIMEOUT);
     Ok(builder.redirect(reqwest::redirect::Policy::none()).timeout(WAIT_TIMEOUT).build()?)
 }
 
