@@ -154,6 +154,11 @@ pub(crate) fn is_terminal(state: v1::TaskState) -> bool {
     state.is_terminal() || matches!(state, v1::TaskState::TaskUnreachable | v1::TaskState::TaskUnknown)
 }
 
+/// Returns whether a task that was given up in this state may still run, and return with its agent.
+fn may_return(state: v1::TaskState) -> bool {
+    matches!(state, v1::TaskState::TaskLost | v1::TaskState::TaskUnreachable | v1::TaskState::TaskUnknown)
+}
+
 /// Returns a state's position in the task lifecycle, for checking the order of updates.
 fn rank(state: v1::TaskState) -> u8 {
     match state {
@@ -308,7 +313,7 @@ impl World {
             !self.faulty && row.is_some_and(|row| row.state() == v1::TaskState::TaskRunning)
         };
         let open = model.tasks.iter().filter(|(name, task)| {
-            let is_lost = task.state == Some(v1::TaskState::TaskLost);
+            let is_lost = task.state.is_some_and(may_return);
             task.endless && (!task.state.is_some_and(is_terminal) || (is_lost && is_back(name)))
         });
         let open: Vec<String> = open.map(|(task, _)| task.clone()).filter(|task| !is_killed(task)).collect();
