@@ -26,3 +26,6 @@ pub(crate) use capture::{CapturedBackup, capture};
 pub(crate) use coverage::Coverage;
 pub(crate) use schedule::{ScheduleStatus, follow_schedule};
 pub(crate) use stored_file::{StoredFile, find_checkpoint_owners};
+
+/// Response header of a backup whose master could not confirm that it has every acknowledged write.
+pub const UNCONFIRMED_BACKUP_HEADER: &str = "tepui-backup-unconfirmed";

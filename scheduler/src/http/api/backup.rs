@@ -1,6 +1,9 @@
 //! Backup endpoint, `GET /tepui/v1/backup`: downloads a copy of the replicated state. Any master serves it, without
 //! involving the leader's event loop. With `?files=true`, it includes checkpoint files and artifacts.
 //!
+//! The master first applies every acknowledged write. Without a quorum it cannot know them, but its state may be all
+//! that is left, so it sends that and marks the response.
+//!
 //! The copy is written to disk first and then streamed in chunks at the client's pace, so memory use is bounded
 //! regardless of the size of the state.
 
@@ -18,10 +21,11 @@ use tepui_http::HttpError;
 use tepui_proto::plain;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{CapturedBackup, capture};
+use crate::backup::{CapturedBackup, UNCONFIRMED_BACKUP_HEADER, capture};
 use crate::http::App;
 use crate::http::response::error;
 
@@ -31,6 +35,9 @@ pub(crate) const MAX_CONCURRENT: usize = 2;
 const CHUNK_BYTES: usize = 256 << 10;
 /// A download is aborted if the client accepts no chunk for this long.
 const STALL_TIMEOUT: Duration = Duration::from_mins(5);
+/// A failed read barrier is repeated for this long, which covers an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(100);
 const INDEX_HEADER: HeaderName = HeaderName::from_static("tepui-backup-index");
 
 /// Handles one backup request.
@@ -40,12 +47,17 @@ pub(crate) async fn handle(app: &App, method: &Method, uri: &Uri) -> Result<Resp
     }
 
     let permit = acquire_permit(&app.backup_permits)?;
-    let backup = match plain::parameter(uri.query(), "files").as_deref() {
-        None | Some("false") => {
-            app.replica.backup().await.map(CapturedBackup::without_files).map_err(Into::into)
-        }
-        Some("true") => Box::pin(capture(app)).await,
+    let includes_files = match plain::parameter(uri.query(), "files").as_deref() {
+        None | Some("false") => false,
+        Some("true") => true,
         Some(_) => return Err(HttpError::bad_request("expecting 'files' to be true or false")),
+    };
+
+    let is_confirmed = catch_up(app).await;
+    let backup = if includes_files {
+        Box::pin(capture(app)).await
+    } else {
+        app.replica.backup().await.map(CapturedBackup::without_files).map_err(Into::into)
     };
     let backup =
         backup.map_err(|error| HttpError::unavailable(format!("failed to create a backup: {error}")))?;
@@ -59,7 +71,22 @@ pub(crate) async fn handle(app: &App, method: &Method, uri: &Uri) -> Result<Resp
         headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
     }
     headers.insert(INDEX_HEADER, HeaderValue::from(index));
+    if !is_confirmed {
+        headers.insert(UNCONFIRMED_BACKUP_HEADER, HeaderValue::from_static("true"));
+    }
     Ok(response)
+}
+
+/// Waits until this master has applied every acknowledged write. Returns whether a quorum has confirmed that.
+async fn catch_up(app: &App) -> bool {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while app.read_barrier().await.is_err() {
+        if Instant::now() >= deadline || app.stop.is_cancelled() {
+            return false;
+        }
+        tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
+    }
+    true
 }
 
 fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, HttpError> {

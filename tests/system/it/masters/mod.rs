@@ -1,5 +1,6 @@
 //! Tests of replicated masters: failover, membership, corruption and recovery.
 
+mod backup_freshness;
 mod disk_corruption;
 mod disk_faults;
 mod master_replacement;

@@ -1,7 +1,7 @@
 //! `tepui raft backup`: downloads a backup of the masters' replicated state, or verifies one.
 //!
 //! The backup is written to a temporary file, fsynced and verified before it gets its final name. It is taken from a
-//! follower if one responds.
+//! follower if one responds and can catch up with the leader.
 
 use std::fs::{self, OpenOptions};
 use std::io::{BufWriter, Write};
@@ -13,6 +13,7 @@ use anyhow::Context;
 use reqwest::Response;
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempPath};
+use tepui_scheduler::UNCONFIRMED_BACKUP_HEADER;
 use tepui_scheduler::offline::{BackupReport, FileSummary, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
@@ -61,6 +62,13 @@ struct BackupResult {
     report: BackupReport,
 }
 
+/// API addresses of the masters to take a backup from.
+struct BackupSources {
+    preferred: String,
+    /// The leader, for the case that the preferred follower cannot catch up.
+    fallback: Option<String>,
+}
+
 /// Writes or verifies a backup.
 ///
 /// # Errors
@@ -82,14 +90,25 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
         );
 
         let client = args.client.client()?;
-        let from = match args.from {
-            Some(from) => from,
-            None => choose_source(&client, args.client.masters()).await?,
+        let sources = match args.from {
+            Some(preferred) => BackupSources { preferred, fallback: None },
+            None => choose_sources(&query_all(&client, args.client.masters()).await?)?,
         };
 
-        let response =
-            if args.no_files { client.backup(&from).await } else { client.backup_with_files(&from).await };
-        let response = response.with_context(|| format!("get a backup from {from}"))?;
+        let mut from = sources.preferred;
+        let mut response = request_backup(&client, &from, args.no_files).await?;
+        if is_unconfirmed(&response)
+            && let Some(leader) = sources.fallback
+        {
+            match request_backup(&client, &leader, args.no_files).await {
+                Ok(leader_response) => {
+                    from = leader;
+                    response = leader_response;
+                }
+                Err(error) => output::print_status(&format!("warning: failed to {error:#}")),
+            }
+        }
+
         let report = take_backup(response, &from, &args.file, args.force).await?;
         BackupResult { file: args.file, from: Some(from), report }
     };
@@ -125,18 +144,33 @@ pub(super) async fn fetch_from_s3(file: &Path) -> anyhow::Result<Option<TempPath
         .with_context(|| format!("download {} with the settings in the AWS_* variables", file.display()))
 }
 
-/// Returns the follower with the highest applied index, or the leader if no follower responds.
-async fn choose_source(client: &Client, masters: Vec<String>) -> anyhow::Result<String> {
-    let reports = query_all(client, masters).await?;
-    let reason = reports.iter().find_map(|report| report.error.clone());
-    let rank = |report: &MasterReport| -> Option<(bool, u64)> {
-        let status: &GetRaft = report.status.as_ref()?;
-        Some((status.role() == "follower", status.applied_index()))
+/// Prefers the follower with the highest applied index, or the leader if no follower responds.
+fn choose_sources(reports: &[MasterReport]) -> Result<BackupSources, NoLeader> {
+    let responding: Vec<(&String, &GetRaft)> =
+        reports.iter().filter_map(|report| Some((&report.address, report.status.as_ref()?))).collect();
+    let best =
+        responding.iter().max_by_key(|(_, status)| (status.role() == "follower", status.applied_index()));
+    let Some(&(preferred, preferred_status)) = best else {
+        let reason = reports.iter().find_map(|report| report.error.clone());
+        return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())));
     };
 
-    let best = reports.into_iter().filter(|report| report.status.is_some()).max_by_key(rank);
-    let best = best.ok_or_else(|| NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())))?;
-    Ok(best.address)
+    // A leader of an earlier term may have less than the follower.
+    let leader = responding
+        .iter()
+        .filter(|(_, status)| status.role() == "leader" && status.term() >= preferred_status.term())
+        .max_by_key(|(_, status)| status.term());
+    let fallback = leader.map(|&(address, _)| address).filter(|address| *address != preferred);
+    Ok(BackupSources { preferred: preferred.clone(), fallback: fallback.cloned() })
+}
+
+async fn request_backup(client: &Client, from: &str, no_files: bool) -> anyhow::Result<Response> {
+    let response = if no_files { client.backup(from).await } else { client.backup_with_files(from).await };
+    response.with_context(|| format!("get a backup from {from}"))
+}
+
+fn is_unconfirmed(response: &Response) -> bool {
+    response.headers().contains_key(UNCONFIRMED_BACKUP_HEADER)
 }
 
 async fn take_backup(
@@ -173,7 +207,15 @@ async fn download(mut response: Response, from: &str, partial: &Path) -> anyhow:
 
     let file = out.into_inner().with_context(|| format!("write {}", partial.display()))?;
     file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
-    verify_file(partial).await.context("the downloaded backup failed verification")
+    let mut report = verify_file(partial).await.context("the downloaded backup failed verification")?;
+
+    if is_unconfirmed(&response) {
+        report.files.warnings.push(format!(
+            "the backup may lack acknowledged writes, because {from} could not catch up with a majority of the \
+             masters; check `tepui raft status`, and take another backup when they have a leader"
+        ));
+    }
+    Ok(report)
 }
 
 async fn verify_file(file: &Path) -> anyhow::Result<BackupReport> {
@@ -221,4 +263,34 @@ fn render(result: &BackupResult) -> String {
         table.row([name.to_owned(), value]);
     }
     table.render()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes the role, the term and the applied index of each master, whose address is its position.
+    fn choose(masters: &[(&str, u64, u64)]) -> Vec<String> {
+        let mut reports = Vec::new();
+        for (position, &(role, term, applied_index)) in masters.iter().enumerate() {
+            let status = GetRaft {
+                role: Some(role.to_owned()),
+                term: Some(term),
+                applied_index: Some(applied_index),
+                ..GetRaft::default()
+            };
+            reports.push(MasterReport { address: position.to_string(), status: Some(status), error: None });
+        }
+
+        let sources = choose_sources(&reports).unwrap();
+        std::iter::once(sources.preferred).chain(sources.fallback).collect()
+    }
+
+    #[test]
+    fn the_best_follower_comes_first_and_then_a_leader_that_is_not_deposed() {
+        assert_eq!(choose(&[("leader", 2, 9), ("follower", 2, 8), ("follower", 2, 7)]), ["1", "0"]);
+        assert_eq!(choose(&[("leader", 1, 5), ("follower", 1, 5), ("leader", 2, 9)]), ["1", "2"]);
+        assert_eq!(choose(&[("leader", 1, 5), ("follower", 2, 8)]), ["1"]);
+        assert_eq!(choose(&[("leader", 2, 9)]), ["0"]);
+    }
 }
