@@ -459,6 +459,12 @@ impl Fleet {
         self.desired.saturating_sub(count)
     }
 
+    /// Returns the connected executors whose tasks were given up or never reported. They cannot be killed until they
+    /// are reconciled, and the master reports a task's return only once, to a driver that is subscribed then.
+    pub(super) fn list_untracked(&self) -> impl Iterator<Item = &String> {
+        self.connected.iter().filter(|task| !self.tasks.contains_key(*task))
+    }
+
     /// Returns whether exactly the desired executors exist and work, so that no timeout is pending.
     pub(super) fn is_settled(&self) -> bool {
         self.tasks.len() == self.desired as usize && self.working().eq(self.tasks.keys())

@@ -522,14 +522,18 @@ impl FrameworkScheduler {
         if self.has_demands || had_demands { self.handle.set_demands(demands).await } else { Ok(()) }
     }
 
-    /// Asks at intervals whether the agents of unreachable disks are marked gone.
+    /// Asks at intervals whether the agents of unreachable disks are marked gone, and for the state of untracked
+    /// executors.
     async fn probe_agents(&mut self) -> Result<(), DriverGone> {
         if self.agents_probed_at.elapsed() < AGENT_PROBE_INTERVAL {
             return Ok(());
         }
 
         self.agents_probed_at = Instant::now();
-        let probes = list_agent_probes(&self.job);
+        let mut probes = list_agent_probes(&self.job);
+        for task in self.fleet.list_untracked() {
+            probes.push((v1::TaskId { value: Some(task.clone()) }, None));
+        }
         if probes.is_empty() { Ok(()) } else { self.handle.reconcile(probes).await }
     }
 

@@ -48,6 +48,21 @@ fn a_fleet_is_settled_only_while_all_of_its_executors_work() {
 }
 
 #[test]
+fn an_executor_that_returns_unreported_is_reconciled_so_that_a_drain_can_kill_it() {
+    let mut fleet = Fleet::new("job", 1, 1);
+    let task = fleet.launch(0, Some("a1".into()));
+    fleet.on_status(10, &task, Some("a1".into()), TaskUnknown);
+    assert_eq!(fleet.list_untracked().count(), 0);
+
+    connect(&mut fleet, 20, &[&task]);
+    assert_eq!(Vec::from_iter(fleet.list_untracked()), [&task]);
+
+    fleet.on_status(30, &task, Some("a1".into()), TaskRunning);
+    assert_eq!(fleet.list_untracked().count(), 0);
+    assert_eq!(names(fleet.take_on_agent("a1")), [task]);
+}
+
+#[test]
 fn a_new_job_waits_until_another_agent_has_found_its_directories() {
     let mut fleet = Fleet::new("job", 1, 2).with_driver_agent(Some("a1".into()));
     let near = fleet.launch(0, Some("a1".into()));
