@@ -56,7 +56,7 @@ mod stats;
 mod view;
 
 pub use acls::parse_acls;
-pub use backup::UNCONFIRMED_BACKUP_HEADER;
+pub use backup::BACKUP_CURRENT_HEADER;
 pub use config::ArtifactLimits;
 pub use config::backup::{BackupContent, BackupDirectory, BackupSchedule, BackupTarget};
 pub use config::security::SecurityConfig;

@@ -163,7 +163,8 @@ impl Client {
     }
 
     /// Requests a backup of the replicated state from a specific master, leader or not. The caller must stream the
-    /// response body, which contains its own integrity check.
+    /// response body, which contains its own integrity check. Unless the header `Tepui-Backup-Current` is `true`, the
+    /// backup may lack acknowledged writes.
     pub async fn backup(&self, address: &str) -> Result<reqwest::Response, OperatorError> {
         let request = Request::get(BACKUP_PATH).answer_within(BACKUP_TIMEOUT);
         Ok(self.caller.open_at(address, &request).await?)

@@ -27,5 +27,5 @@ pub(crate) use coverage::Coverage;
 pub(crate) use schedule::{ScheduleStatus, follow_schedule};
 pub(crate) use stored_file::{StoredFile, find_checkpoint_owners};
 
-/// Response header of a backup whose master could not confirm that it has every acknowledged write.
-pub const UNCONFIRMED_BACKUP_HEADER: &str = "tepui-backup-unconfirmed";
+/// Response header of a backup: `true` if a quorum has confirmed that it has every acknowledged write, else `false`.
+pub const BACKUP_CURRENT_HEADER: &str = "tepui-backup-current";

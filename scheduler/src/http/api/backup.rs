@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{CapturedBackup, UNCONFIRMED_BACKUP_HEADER, capture};
+use crate::backup::{BACKUP_CURRENT_HEADER, CapturedBackup, capture};
 use crate::http::App;
 use crate::http::response::error;
 
@@ -71,9 +71,8 @@ pub(crate) async fn handle(app: &App, method: &Method, uri: &Uri) -> Result<Resp
         headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
     }
     headers.insert(INDEX_HEADER, HeaderValue::from(index));
-    if !is_confirmed {
-        headers.insert(UNCONFIRMED_BACKUP_HEADER, HeaderValue::from_static("true"));
-    }
+    headers
+        .insert(BACKUP_CURRENT_HEADER, HeaderValue::from_static(if is_confirmed { "true" } else { "false" }));
     Ok(response)
 }
 

@@ -1,8 +1,15 @@
 //! A backup has every write that was acknowledged before it, or it warns.
 
 use anyhow::Context;
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::{MethodRouter, get, post};
+use prost::Message;
 use serde_json::{Value, json};
+use tepui_sdk::tepui::operator::Response;
+use tepui_sdk::tepui::operator::response::{GetRaft, Type};
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
+use tokio::net::TcpListener;
 
 use crate::TEPUI;
 
@@ -48,5 +55,53 @@ async fn a_backup_without_a_quorum_warns_that_writes_may_be_missing() -> anyhow:
         let report = take_backup(&test, flags).await?;
         assert!(report["warnings"].to_string().contains("may lack acknowledged writes"), "{report}");
     }
+    Ok(())
+}
+
+/// Takes a backup while a mock, which responds with `backup`, is the only standby.
+async fn take_backup_beside_mock(
+    test: &TestCluster,
+    term: u64,
+    backup: MethodRouter,
+) -> anyhow::Result<Value> {
+    let status = GetRaft { role: Some("follower".to_owned()), term: Some(term), ..GetRaft::default() };
+    let status =
+        Response { r#type: Some(Type::GetRaft as i32), get_raft: Some(status), ..Response::default() };
+    let router = Router::new()
+        .route(
+            "/tepui/v1/operator",
+            post(([("content-type", "application/x-protobuf")], status.encode_to_vec())),
+        )
+        .route("/tepui/v1/backup", backup);
+
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let masters = format!("{},{}", test.cluster.masters()[0], listener.local_addr()?);
+    let flags = ["--masters", &masters];
+    tokio::select! {
+        report = take_backup(test, &flags) => report,
+        ended = axum::serve(listener, router).into_future() => panic!("the mock has stopped: {ended:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_stands_in_for_a_standby_without_a_current_backup_unless_it_is_deposed()
+-> anyhow::Result<()> {
+    let test = harness::start(harness::stable_options(TEPUI, 1, 0)).await?;
+    let leader = &test.cluster.masters()[0];
+    let term = test.operator()?.get_raft(leader).await?.term();
+    take_backup(&test, &[]).await?;
+    let stale = std::fs::read(test.cluster.dir().join("backup"))?;
+
+    let cut_off = get(([("tepui-backup-current", "false")], stale.clone()));
+    let older_release = get(stale);
+    let failing = get(StatusCode::SERVICE_UNAVAILABLE);
+    for standby in [cut_off.clone(), older_release, failing] {
+        let report = take_backup_beside_mock(&test, term, standby).await?;
+        assert_eq!((&report["from"], &report["warnings"]), (&json!(leader), &json!([])));
+    }
+
+    let report = take_backup_beside_mock(&test, term + 100, cut_off).await?;
+    assert_ne!(report["from"], json!(leader));
+    assert_ne!(report["warnings"], json!([]));
     Ok(())
 }

@@ -199,11 +199,8 @@ async fn a_backup_from_a_standby_bootstraps_a_new_cluster() -> anyhow::Result<()
     let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let committed = test.operator()?.get_raft(&test.cluster.masters()[leader]).await?.committed_index();
 
-    let backup = harness::eventually("a backup with the task", || async {
-        let backup = runbook.run_json(BACKUP, &["--output", "json", "--force"]).ok()?;
-        (backup["index"].as_u64()? >= committed).then_some(backup)
-    })
-    .await?;
+    let backup = runbook.run_json(BACKUP, &["--output", "json"])?;
+    assert!(backup["index"].as_u64() >= Some(committed), "{backup}");
     assert_ne!(
         backup["from"],
         test.cluster.masters()[leader],

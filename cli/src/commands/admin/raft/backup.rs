@@ -13,7 +13,7 @@ use anyhow::Context;
 use reqwest::Response;
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempPath};
-use tepui_scheduler::UNCONFIRMED_BACKUP_HEADER;
+use tepui_scheduler::BACKUP_CURRENT_HEADER;
 use tepui_scheduler::offline::{BackupReport, FileSummary, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
@@ -62,11 +62,13 @@ struct BackupResult {
     report: BackupReport,
 }
 
-/// API addresses of the masters to take a backup from.
-struct BackupSources {
-    preferred: String,
-    /// The leader, for the case that the preferred follower cannot catch up.
-    fallback: Option<String>,
+/// Whether a backup has every write that was acknowledged before it.
+#[derive(PartialEq, Eq)]
+enum Freshness {
+    Confirmed,
+    Unconfirmed,
+    /// Masters of 0.3.0 and earlier do not check it.
+    Unreported,
 }
 
 /// Writes or verifies a backup.
@@ -90,24 +92,10 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
         );
 
         let client = args.client.client()?;
-        let sources = match args.from {
-            Some(preferred) => BackupSources { preferred, fallback: None },
-            None => choose_sources(&query_all(&client, args.client.masters()).await?)?,
+        let (from, response) = match &args.from {
+            Some(from) => request_backup(&client, from, &args).await?,
+            None => request_current_backup(&client, &args).await?,
         };
-
-        let mut from = sources.preferred;
-        let mut response = request_backup(&client, &from, args.no_files).await?;
-        if is_unconfirmed(&response)
-            && let Some(leader) = sources.fallback
-        {
-            match request_backup(&client, &leader, args.no_files).await {
-                Ok(leader_response) => {
-                    from = leader;
-                    response = leader_response;
-                }
-                Err(error) => output::print_status(&format!("warning: failed to {error:#}")),
-            }
-        }
 
         let report = take_backup(response, &from, &args.file, args.force).await?;
         BackupResult { file: args.file, from: Some(from), report }
@@ -144,33 +132,57 @@ pub(super) async fn fetch_from_s3(file: &Path) -> anyhow::Result<Option<TempPath
         .with_context(|| format!("download {} with the settings in the AWS_* variables", file.display()))
 }
 
-/// Prefers the follower with the highest applied index, or the leader if no follower responds.
-fn choose_sources(reports: &[MasterReport]) -> Result<BackupSources, NoLeader> {
-    let responding: Vec<(&String, &GetRaft)> =
-        reports.iter().filter_map(|report| Some((&report.address, report.status.as_ref()?))).collect();
-    let best =
-        responding.iter().max_by_key(|(_, status)| (status.role() == "follower", status.applied_index()));
-    let Some(&(preferred, preferred_status)) = best else {
+/// Requests a backup from the follower with the highest applied index, or from the leader if that has no current one.
+async fn request_current_backup(client: &Client, args: &BackupArgs) -> anyhow::Result<(String, Response)> {
+    let reports = query_all(client, args.client.masters()).await?;
+    let best = list_responding(&reports)
+        .max_by_key(|(_, status)| (status.role() == "follower", status.applied_index()));
+    let Some((preferred, status)) = best else {
         let reason = reports.iter().find_map(|report| report.error.clone());
-        return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())));
+        return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())).into());
     };
 
-    // A leader of an earlier term may have less than the follower.
-    let leader = responding
-        .iter()
-        .filter(|(_, status)| status.role() == "leader" && status.term() >= preferred_status.term())
-        .max_by_key(|(_, status)| status.term());
-    let fallback = leader.map(|&(address, _)| address).filter(|address| *address != preferred);
-    Ok(BackupSources { preferred: preferred.clone(), fallback: fallback.cloned() })
+    let first_result = request_backup(client, preferred, args).await;
+    if first_result.as_ref().is_ok_and(|(_, response)| read_freshness(response) == Freshness::Confirmed) {
+        return first_result;
+    }
+
+    // An election may have ended in the meantime. A leader of an earlier term may have less than the follower.
+    let later_reports = query_all(client, args.client.masters()).await.unwrap_or_default();
+    let leader = list_responding(&later_reports)
+        .filter(|(address, other)| {
+            *address != preferred && other.role() == "leader" && other.term() >= status.term()
+        })
+        .max_by_key(|(_, other)| other.term());
+    let Some((leader, _)) = leader else { return first_result };
+
+    request_backup(client, leader, args).await.or_else(|error| {
+        output::print_status(&format!("warning: failed to {error:#}"));
+        first_result
+    })
 }
 
-async fn request_backup(client: &Client, from: &str, no_files: bool) -> anyhow::Result<Response> {
-    let response = if no_files { client.backup(from).await } else { client.backup_with_files(from).await };
-    response.with_context(|| format!("get a backup from {from}"))
+fn list_responding(reports: &[MasterReport]) -> impl Iterator<Item = (&str, &GetRaft)> {
+    reports.iter().filter_map(|report| Some((report.address.as_str(), report.status.as_ref()?)))
 }
 
-fn is_unconfirmed(response: &Response) -> bool {
-    response.headers().contains_key(UNCONFIRMED_BACKUP_HEADER)
+/// Returns the master's address with its response.
+async fn request_backup(
+    client: &Client,
+    from: &str,
+    args: &BackupArgs,
+) -> anyhow::Result<(String, Response)> {
+    let response =
+        if args.no_files { client.backup(from).await } else { client.backup_with_files(from).await };
+    Ok((from.to_owned(), response.with_context(|| format!("get a backup from {from}"))?))
+}
+
+fn read_freshness(response: &Response) -> Freshness {
+    match response.headers().get(BACKUP_CURRENT_HEADER) {
+        Some(value) if value == "true" => Freshness::Confirmed,
+        Some(_) => Freshness::Unconfirmed,
+        None => Freshness::Unreported,
+    }
 }
 
 async fn take_backup(
@@ -209,7 +221,7 @@ async fn download(mut response: Response, from: &str, partial: &Path) -> anyhow:
     file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
     let mut report = verify_file(partial).await.context("the downloaded backup failed verification")?;
 
-    if is_unconfirmed(&response) {
+    if read_freshness(&response) == Freshness::Unconfirmed {
         report.files.warnings.push(format!(
             "the backup may lack acknowledged writes, because {from} could not catch up with a majority of the \
              masters; check `tepui raft status`, and take another backup when they have a leader"
@@ -263,34 +275,4 @@ fn render(result: &BackupResult) -> String {
         table.row([name.to_owned(), value]);
     }
     table.render()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Takes the role, the term and the applied index of each master, whose address is its position.
-    fn choose(masters: &[(&str, u64, u64)]) -> Vec<String> {
-        let mut reports = Vec::new();
-        for (position, &(role, term, applied_index)) in masters.iter().enumerate() {
-            let status = GetRaft {
-                role: Some(role.to_owned()),
-                term: Some(term),
-                applied_index: Some(applied_index),
-                ..GetRaft::default()
-            };
-            reports.push(MasterReport { address: position.to_string(), status: Some(status), error: None });
-        }
-
-        let sources = choose_sources(&reports).unwrap();
-        std::iter::once(sources.preferred).chain(sources.fallback).collect()
-    }
-
-    #[test]
-    fn the_best_follower_comes_first_and_then_a_leader_that_is_not_deposed() {
-        assert_eq!(choose(&[("leader", 2, 9), ("follower", 2, 8), ("follower", 2, 7)]), ["1", "0"]);
-        assert_eq!(choose(&[("leader", 1, 5), ("follower", 1, 5), ("leader", 2, 9)]), ["1", "2"]);
-        assert_eq!(choose(&[("leader", 1, 5), ("follower", 2, 8)]), ["1"]);
-        assert_eq!(choose(&[("leader", 2, 9)]), ["0"]);
-    }
 }
