@@ -514,8 +514,7 @@ impl Fleet {
     /// before reconciliation. In a job with receivers they have no disk, and keep another agent from getting one.
     pub(super) fn take_duplicates(&mut self) -> Vec<KillTarget> {
         let mut working: Vec<String> = self.working().cloned().collect();
-        let own_prefix = format!("{}-x{}-", self.job, self.generation);
-        working.sort_by_key(|task| task.starts_with(&own_prefix));
+        working.sort_by_key(|task| parse_launch_order(task));
 
         let mut agents = BTreeSet::new();
         let mut targets = Vec::new();
@@ -587,6 +586,13 @@ impl Fleet {
     pub(super) fn desired(&self) -> u32 {
         self.desired
     }
+}
+
+/// Returns the driver's generation and the launch number in an executor's task ID.
+fn parse_launch_order(task: &str) -> Option<(u64, u64)> {
+    let (_, numbers) = task.rsplit_once("-x")?;
+    let (generation, launch) = numbers.split_once('-')?;
+    Some((generation.parse().ok()?, launch.parse().ok()?))
 }
 
 fn is_overdue(executor: &ExecutorTask, now_ms: u64, startup_timeout_ms: u64) -> bool {

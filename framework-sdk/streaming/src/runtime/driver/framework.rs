@@ -137,8 +137,8 @@ pub(crate) struct FrameworkScheduler {
     placement: Option<DiskPlacement>,
     /// When the receivers' disks were last counted.
     disks_counted_at: Option<Instant>,
-    /// When the master was last asked about the agents of unreachable disks.
-    agents_probed_at: Instant,
+    /// When to probe agents next. Absent without a subscription, because the probes would fill the queue of calls.
+    next_probe_at: Option<Instant>,
 }
 
 impl FrameworkScheduler {
@@ -174,7 +174,7 @@ impl FrameworkScheduler {
             receivers: ReceiverAgents::of(job),
             placement: None,
             disks_counted_at: None,
-            agents_probed_at: Instant::now(),
+            next_probe_at: None,
         }
     }
 
@@ -232,6 +232,7 @@ impl FrameworkScheduler {
                     Duration::ZERO
                 };
                 self.launch_after.get_or_insert_with(|| Instant::now() + wait);
+                self.next_probe_at = Some(Instant::now() + AGENT_PROBE_INTERVAL);
 
                 // Decline filters outlive a connection, so revive again.
                 self.revived = false;
@@ -282,7 +283,10 @@ impl FrameworkScheduler {
                 }
             }
             Event::Error(reason) => return Err(FrameworkError::Rejected(reason)),
-            Event::Disconnected { reason } => info!(reason, "disconnected from the master"),
+            Event::Disconnected { reason } => {
+                self.next_probe_at = None;
+                info!(reason, "disconnected from the master");
+            }
             other => debug!(?other, "event"),
         }
         Ok(())
@@ -525,11 +529,11 @@ impl FrameworkScheduler {
     /// Asks at intervals whether the agents of unreachable disks are marked gone, and for the state of untracked
     /// executors.
     async fn probe_agents(&mut self) -> Result<(), DriverGone> {
-        if self.agents_probed_at.elapsed() < AGENT_PROBE_INTERVAL {
+        if self.next_probe_at.is_none_or(|due_at| Instant::now() < due_at) {
             return Ok(());
         }
 
-        self.agents_probed_at = Instant::now();
+        self.next_probe_at = Some(Instant::now() + AGENT_PROBE_INTERVAL);
         let mut probes = list_agent_probes(&self.job);
         for task in self.fleet.list_untracked() {
             probes.push((v1::TaskId { value: Some(task.clone()) }, None));

@@ -89,6 +89,18 @@ fn an_executor_launched_beside_an_unreconciled_one_makes_room_for_another_agent(
 }
 
 #[test]
+fn of_two_executors_on_an_agent_the_one_that_was_launched_first_stays() {
+    for [older, newer] in [["job-x11-9", "job-x11-10"], ["job-x9-20", "job-x10-1"]] {
+        let mut fleet = Fleet::new("job", 11, 2);
+        fleet.on_status(0, older, Some("a1".into()), TaskRunning);
+        fleet.on_status(0, newer, Some("a1".into()), TaskRunning);
+        connect(&mut fleet, 10, &[older, newer]);
+
+        assert_eq!(names(fleet.take_duplicates()), [newer]);
+    }
+}
+
+#[test]
 fn an_extra_executor_for_a_dead_disk_is_no_shortage() {
     let mut fleet = Fleet::new("job", 1, 2);
     fleet.set_desired(3);
