@@ -95,13 +95,15 @@ async fn the_leader_stands_in_for_a_standby_without_a_current_backup_unless_it_i
     let cut_off = get(([("tepui-backup-current", "false")], stale.clone()));
     let older_release = get(stale);
     let failing = get(StatusCode::SERVICE_UNAVAILABLE);
-    for standby in [cut_off.clone(), older_release, failing] {
+    for standby in [cut_off.clone(), older_release.clone(), failing] {
         let report = take_backup_beside_mock(&test, term, standby).await?;
         assert_eq!((&report["from"], &report["warnings"]), (&json!(leader), &json!([])));
     }
 
-    let report = take_backup_beside_mock(&test, term + 100, cut_off).await?;
-    assert_ne!(report["from"], json!(leader));
-    assert_ne!(report["warnings"], json!([]));
+    for standby in [cut_off, older_release] {
+        let report = take_backup_beside_mock(&test, term + 100, standby).await?;
+        assert_ne!(report["from"], json!(leader));
+        assert_ne!(report["warnings"], json!([]));
+    }
     Ok(())
 }

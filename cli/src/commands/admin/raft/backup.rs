@@ -221,12 +221,16 @@ async fn download(mut response: Response, from: &str, partial: &Path) -> anyhow:
     file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
     let mut report = verify_file(partial).await.context("the downloaded backup failed verification")?;
 
-    if read_freshness(&response) == Freshness::Unconfirmed {
-        report.files.warnings.push(format!(
-            "the backup may lack acknowledged writes, because {from} could not catch up with a majority of the \
-             masters; check `tepui raft status`, and take another backup when they have a leader"
-        ));
-    }
+    let cause = match read_freshness(&response) {
+        Freshness::Confirmed => return Ok(report),
+        Freshness::Unconfirmed => {
+            "could not catch up with a majority of the masters; take another when they have a leader"
+        }
+        Freshness::Unreported => {
+            "runs a release that does not check this; `tepui raft status` should show it as the leader"
+        }
+    };
+    report.files.warnings.push(format!("the backup may lack acknowledged writes, because {from} {cause}"));
     Ok(report)
 }
 
