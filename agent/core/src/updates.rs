@@ -83,7 +83,7 @@ impl Agent {
                 // The pending registration may list the task, so send its terminal update right after it.
                 return;
             }
-            if let Some(status) = task.outbox.head(self.durable_record).cloned() {
+            if let Some(status) = task.outbox.sendable_head(self.durable_record).cloned() {
                 self.send_update(turn, key, status, latest);
                 self.forget(turn, key);
             }

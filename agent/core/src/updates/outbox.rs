@@ -28,12 +28,14 @@ struct PendingUpdate {
     status: v1::TaskStatus,
     /// Number of the checkpoint record that makes it durable, or 0 if it needs none.
     record: u64,
+    /// Number of the record that must be durable before it is sent. At least `record`.
+    send_after: u64,
     bytes: usize,
 }
 
 impl PendingUpdate {
     fn new(status: v1::TaskStatus, record: u64) -> Self {
-        Self { bytes: status.encoded_len(), status, record }
+        Self { bytes: status.encoded_len(), status, record, send_after: record }
     }
 }
 
@@ -53,10 +55,10 @@ impl Outbox {
     }
 
     /// Marks the oldest update as in flight and returns it with its retry delay. Returns `None` if an update is already
-    /// in flight or its record is newer than `durable`.
+    /// in flight or it waits for a record that is newer than `durable`.
     pub(crate) fn start(&mut self, durable: u64, first_delay_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
         let head = if mutant!("newest-update-first") { self.queue.back() } else { self.queue.front() };
-        let head = head.filter(|head| head.record <= durable || mutant!("told-before-it-is-durable"))?;
+        let head = head.filter(|head| head.send_after <= durable || mutant!("told-before-it-is-durable"))?;
         if self.retry_delay_ms.is_some() {
             return None;
         }
@@ -84,10 +86,11 @@ impl Outbox {
         if head.status.uuid() == uuid { self.retry_delay_ms } else { None }
     }
 
-    /// Holds back the oldest update until this record is durable.
+    /// Holds back the oldest update until this record is durable. Its state still counts, because the master may
+    /// already have released the task's resources on account of it.
     pub(crate) fn hold(&mut self, record: u64) {
         if let Some(head) = self.queue.front_mut() {
-            head.record = head.record.max(record);
+            head.send_after = head.send_after.max(record);
         }
     }
 
@@ -157,9 +160,20 @@ impl Outbox {
         self.queue.front().filter(|head| head.record <= durable).map(|head| &head.status)
     }
 
+    /// Returns the oldest update if it is durable and not held back.
+    pub(crate) fn sendable_head(&self, durable: u64) -> Option<&v1::TaskStatus> {
+        self.queue.front().filter(|head| head.send_after <= durable).map(|head| &head.status)
+    }
+
     /// Returns the latest durable update, which is the latest one that may be reported.
     pub(crate) fn latest_durable(&self, durable: u64) -> Option<&v1::TaskStatus> {
         let queued = self.queue.iter().rev().find(|queued| queued.record <= durable);
+        queued.map(|queued| &queued.status).or(self.last_removed.as_ref())
+    }
+
+    /// Returns the latest update that is durable and not held back.
+    pub(crate) fn latest_sendable(&self, durable: u64) -> Option<&v1::TaskStatus> {
+        let queued = self.queue.iter().rev().find(|queued| queued.send_after <= durable);
         queued.map(|queued| &queued.status).or(self.last_removed.as_ref())
     }
 
@@ -205,6 +219,23 @@ mod tests {
         assert!(outbox.acknowledge(&[1]).is_some());
         assert!(outbox.acknowledge(&[1]).is_none());
         assert_eq!(outbox.start(6, 10).unwrap().0.uuid(), &[2][..]);
+    }
+
+    #[test]
+    fn a_held_update_is_not_sent_but_its_state_is_still_reported() {
+        let finished = v1::TaskStatus { state: Some(v1::TaskState::TaskFinished.into()), ..status(2) };
+        let mut outbox = Outbox::default();
+        outbox.push(status(1), 5);
+        outbox.push(finished.clone(), 6);
+        outbox.acknowledge(&[1]);
+        outbox.hold(7);
+
+        assert_eq!(outbox.durable_state(6), v1::TaskState::TaskFinished);
+        assert_eq!(outbox.head(6), Some(&finished));
+        assert!(outbox.sendable_head(6).is_none());
+        assert_eq!(outbox.latest_sendable(6), Some(&status(1)));
+        assert!(outbox.start(6, 10).is_none());
+        assert_eq!(outbox.start(7, 10).unwrap().0, &finished);
     }
 
     #[test]

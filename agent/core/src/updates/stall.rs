@@ -45,9 +45,9 @@ impl Agent {
     }
 
     fn notify_if_outdated(&self, turn: &mut Turn<'_>, task: &Task) {
-        let Some(reported) = task.outbox.latest_durable(self.durable_record) else { return };
+        let Some(reported) = task.outbox.latest_sendable(self.durable_record) else { return };
         // A notice must not overtake an update that is being delivered.
-        let is_delivering = task.outbox.head(self.durable_record).is_some();
+        let is_delivering = task.outbox.sendable_head(self.durable_record).is_some();
         if reported.state() != TaskState::TaskRunning || task.abandoned || is_delivering {
             return;
         }

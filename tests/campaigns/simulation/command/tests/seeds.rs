@@ -156,6 +156,12 @@ fn a_paused_driver_is_replaced_in_the_first_seed_that_has_one() {
 }
 
 #[test]
+fn a_finished_task_stays_finished_when_its_slow_agent_registers_again() {
+    let report = run(1_799_004_478_158, &Settings::short());
+    assert!(report.conversions > 0);
+}
+
+#[test]
 fn a_second_fault_does_not_hide_the_first() {
     let settings = Settings::short().with_liveness();
     for seed in [103, 387, 425, 770, 941] {
