@@ -28,8 +28,8 @@ pub(crate) fn task_entries<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u
                 task: Some(info),
                 launch_seq: Some(task.launch_seq),
                 state: Some(task.outbox.durable_state(durable).into()),
-                unacknowledged: task.outbox.head(durable).map(without_data),
-                latest_status: task.outbox.latest_durable(durable).map(without_data),
+                unacknowledged: task.outbox.sendable_head(durable).map(without_data),
+                latest_status: task.outbox.latest_sendable(durable).map(without_data),
             };
 
             match budget.checked_sub(entry.encoded_len()) {

@@ -51,7 +51,7 @@ impl Agent {
                 task: &key.task_id,
                 launch_seq: task.launch_seq,
                 state: task.outbox.durable_state(durable),
-                uuid: task.outbox.latest_durable(durable).map(|status| status.uuid()).unwrap_or_default(),
+                uuid: task.outbox.latest_sendable(durable).map(|status| status.uuid()).unwrap_or_default(),
             });
         }
 

@@ -155,31 +155,22 @@ impl Outbox {
         self.queue.is_empty()
     }
 
-    /// Returns the oldest update if it is durable.
-    pub(crate) fn head(&self, durable: u64) -> Option<&v1::TaskStatus> {
-        self.queue.front().filter(|head| head.record <= durable).map(|head| &head.status)
-    }
-
     /// Returns the oldest update if it is durable and not held back.
     pub(crate) fn sendable_head(&self, durable: u64) -> Option<&v1::TaskStatus> {
         self.queue.front().filter(|head| head.send_after <= durable).map(|head| &head.status)
     }
 
-    /// Returns the latest durable update, which is the latest one that may be reported.
-    pub(crate) fn latest_durable(&self, durable: u64) -> Option<&v1::TaskStatus> {
-        let queued = self.queue.iter().rev().find(|queued| queued.record <= durable);
-        queued.map(|queued| &queued.status).or(self.last_removed.as_ref())
-    }
-
-    /// Returns the latest update that is durable and not held back.
+    /// Returns the latest update that was sent or may be: it is durable, and neither it nor an earlier one is held.
     pub(crate) fn latest_sendable(&self, durable: u64) -> Option<&v1::TaskStatus> {
-        let queued = self.queue.iter().rev().find(|queued| queued.send_after <= durable);
+        let queued = self.queue.iter().take_while(|queued| queued.send_after <= durable).last();
         queued.map(|queued| &queued.status).or(self.last_removed.as_ref())
     }
 
-    /// Returns the state of the latest durable update, or TASK_STAGING if there is none.
+    /// Returns the state of the latest durable update, held or not, or TASK_STAGING if there is none.
     pub(crate) fn durable_state(&self, durable: u64) -> v1::TaskState {
-        self.latest_durable(durable).map_or(v1::TaskState::TaskStaging, v1::TaskStatus::state)
+        let queued = self.queue.iter().rev().find(|queued| queued.record <= durable);
+        let latest = queued.map(|queued| &queued.status).or(self.last_removed.as_ref());
+        latest.map_or(v1::TaskState::TaskStaging, v1::TaskStatus::state)
     }
 
     /// Returns the newest update, acknowledged or not.
@@ -231,11 +222,23 @@ mod tests {
         outbox.hold(7);
 
         assert_eq!(outbox.durable_state(6), v1::TaskState::TaskFinished);
-        assert_eq!(outbox.head(6), Some(&finished));
         assert!(outbox.sendable_head(6).is_none());
         assert_eq!(outbox.latest_sendable(6), Some(&status(1)));
         assert!(outbox.start(6, 10).is_none());
         assert_eq!(outbox.start(7, 10).unwrap().0, &finished);
+    }
+
+    #[test]
+    fn an_update_behind_a_held_one_is_not_sendable() {
+        let mut outbox = Outbox::default();
+        for uuid in 1..=3 {
+            outbox.push(status(uuid), uuid.into());
+        }
+        outbox.acknowledge(&[1]);
+        outbox.hold(4);
+
+        assert_eq!(outbox.latest_sendable(3), Some(&status(1)));
+        assert_eq!(outbox.latest_sendable(4), Some(&status(3)));
     }
 
     #[test]
