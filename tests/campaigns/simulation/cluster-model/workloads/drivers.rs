@@ -123,8 +123,9 @@ impl World {
         } else if self.drivers[number].writing.is_none() {
             self.driver_write(number);
         }
-        // Writes and lease renewals are independent loops of the process.
-        if self.rng.percent(50) {
+        // Writes and lease renewals are independent loops of the process. The liveness mode has deadlines for verdicts,
+        // so there a renewal is as punctual as the SDK's timer.
+        if self.rng.percent(50) || self.settings.liveness {
             self.driver_renew_lease(number);
         }
         self.driver_subscribe(number);

@@ -162,6 +162,13 @@ fn a_finished_task_stays_finished_when_its_slow_agent_registers_again() {
 }
 
 #[test]
+fn a_wedged_driver_is_named_in_time_and_not_moved() {
+    for seed in [75, 493] {
+        assert_eq!(run(seed, &Settings::short().with_liveness()).generations, 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_second_fault_does_not_hide_the_first() {
     let settings = Settings::short().with_liveness();
     for seed in [103, 387, 425, 770, 941] {
