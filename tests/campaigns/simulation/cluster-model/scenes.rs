@@ -33,6 +33,8 @@ pub enum Scene {
     UnrecordedVolume,
     /// An endless task with a shared volume is reported lost, and returns while its framework is down.
     ReturnOfLostTask,
+    /// The same, but the framework also misses the report of the loss, and its reconciliation gets TASK_UNKNOWN.
+    ReturnOfUnknownTask,
     /// A negative control: the job driver is told that a running task of a short array was never launched.
     RepeatedLaunch,
     /// The job driver is told that a task was preempted whose index then uses all its retries.
@@ -85,7 +87,8 @@ pub fn run_scene(scene: Scene) -> Result<Report, Violation> {
         let staged = match scene {
             Scene::CorruptMasterWithoutNodeId => world.corrupt_master_without_node_id(),
             Scene::UnrecordedVolume => world.leave_unrecorded_volume(),
-            Scene::ReturnOfLostTask => world.lose_task_that_returns(),
+            Scene::ReturnOfLostTask => world.lose_task_that_returns(v1::TaskState::TaskLost),
+            Scene::ReturnOfUnknownTask => world.lose_task_that_returns(v1::TaskState::TaskUnknown),
             Scene::RepeatedLaunch => world.disown_running_task(),
             Scene::PreemptedAttempt => world.preempt_failing_task(Reason::ContainerPreempted),
             Scene::ExcessAttempt => world.preempt_failing_task(Reason::CommandExecutorFailed),
@@ -232,14 +235,15 @@ impl World {
         })
     }
 
-    fn lose_task_that_returns(&mut self) -> Result<(), Interruption> {
+    fn lose_task_that_returns(&mut self, reported: v1::TaskState) -> Result<(), Interruption> {
         let framework = self.settings.frameworks;
         let (agent, key) = self.wait_for("an endless task", |world| world.find_endless_sharer(framework))?;
         let registry_key = ids::TaskKey::new(key.framework_id.as_str(), key.task_id.as_str());
-        let is_lost = |world: &Self| {
-            world.frameworks[framework].tasks[&key.task_id].state == Some(v1::TaskState::TaskLost)
-        };
+        let is_lost = |world: &Self| world.frameworks[framework].tasks[&key.task_id].state == Some(reported);
 
+        if reported == v1::TaskState::TaskUnknown {
+            self.crash_framework(framework);
+        }
         self.forget_agent(agent)?;
         self.wait_until("the report of the loss", |world| is_lost(world))?;
 

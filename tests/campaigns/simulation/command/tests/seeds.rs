@@ -219,6 +219,11 @@ fn a_lost_task_that_returns_is_eventually_killed() {
 }
 
 #[test]
+fn an_unknown_task_that_returns_is_eventually_killed() {
+    run_scene(Scene::ReturnOfUnknownTask);
+}
+
+#[test]
 fn one_repeated_launch_of_a_job_with_retries_is_detected() {
     let violation = sim::run_scene(Scene::RepeatedLaunch).err().map(|violation| violation.what);
     let is_detected = |what: &String| what.starts_with("quick.") && what.contains("ran twice without");
