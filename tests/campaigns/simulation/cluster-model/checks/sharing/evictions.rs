@@ -230,7 +230,9 @@ impl Eviction<'_> {
                 |entry: &QueueEntry| entry.priority > 0 || self.turn.leader.heirs.contains(&entry.key);
             let own = claims.iter().filter(|(entry, _)| *entry.role == *role && is_assured(entry));
             let count_cpus = |(entry, agents): &(&QueueEntry, &[AgentId])| {
-                entry.resources.scalar("cpus").0.unsigned_abs() * agents.len() as u64
+                // A gang claims room for all its members, which may share an agent.
+                let tasks = if entry.gang { entry.count.into() } else { agents.len() as u64 };
+                entry.resources.scalar("cpus").0.unsigned_abs() * tasks
             };
             own.map(count_cpus).max().unwrap_or(0)
         };
