@@ -10,6 +10,10 @@ use std::time::Instant;
 use clap::Parser;
 use tepui_cluster_model::{self as sim, Plan, Settings, raft};
 
+/// The cores and their checks make many small allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 #[derive(Parser)]
 #[command(about = "Runs simulated clusters under faults and checks their invariants")]
 struct Arguments {
