@@ -37,8 +37,8 @@ pub(super) struct Claims {
     pub(super) by_agent: BTreeMap<AgentId, Vec<AgentClaim>>,
     /// The drivers that have a claim.
     pub(super) drivers: BTreeSet<Arc<str>>,
-    /// The free resources that claims outside guarantees withhold. They cannot meet a guarantee.
-    pub(super) withheld_headroom: Quantities,
+    /// What claims outside guarantees withhold, free or in ordinary offers. It cannot meet a guarantee.
+    withheld_headroom: Quantities,
     /// The frameworks that state their demands.
     pub(super) requesters: BTreeSet<FrameworkId>,
     /// Only drivers are served, while a new leader restores the claims of its predecessor.
@@ -123,6 +123,23 @@ impl Allocator {
             self.headroom_tracker.mark_grown();
         }
         self.claims.withheld_headroom = withheld_headroom;
+    }
+
+    /// Returns the withheld headroom, up to the free resources that claims have now. Claimed resources that are on
+    /// offer are already missing from the headroom.
+    pub(super) fn measure_withheld_headroom(&self) -> Quantities {
+        let withheld = self.claims.withheld_headroom;
+        let mut claimed_free = Quantities::default();
+        for (id, claims) in &self.claims.by_agent {
+            if claimed_free.contains(&withheld) {
+                break;
+            }
+            if let Some(agent) = self.agents.get(id) {
+                let claimed = withhold(&mut agent.free.clone(), claims.iter());
+                claimed_free = claimed_free.plus(&self.measure_unreserved(&claimed));
+            }
+        }
+        withheld.at_most(&claimed_free)
     }
 
     /// Records whether a framework states its demands. Those that do not can overtake a claim.

@@ -48,6 +48,8 @@ pub(super) struct Planner<'a> {
     yielding: Vec<ClientPosition>,
     /// The headroom that those claims withhold on the agent.
     yielded_headroom: Quantities,
+    /// The part of the headroom that claims withhold.
+    withheld_headroom: Quantities,
     now_ms: u64,
     /// Roles parked for the guarantee stage, and roles parked until the plan ends.
     parked_for_stage: Vec<usize>,
@@ -182,6 +184,11 @@ impl<'a> Planner<'a> {
             headroom: allocator.headroom,
             pieces: Cow::Borrowed(&allocator.pieces.by_agent),
             has_guarantees: ledger.has_guarantees(),
+            withheld_headroom: if ledger.has_guarantees() {
+                allocator.measure_withheld_headroom()
+            } else {
+                Quantities::default()
+            },
             ledger,
             demands: allocator.demands.iter().map(|demand| (demand, demand.shape())).collect(),
             yielding: Vec::new(),
@@ -607,7 +614,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the headroom that claims leave. A framework that may overtake a claim may also take its headroom.
     fn unclaimed_headroom(&self) -> Quantities {
-        self.headroom.minus(&self.allocator.claims.withheld_headroom.minus(&self.yielded_headroom))
+        self.headroom.minus(&self.withheld_headroom.minus(&self.yielded_headroom))
     }
 
     /// Like `allowance`, with this much headroom. `index` is `None` for a role that the ledger does not know.

@@ -269,3 +269,33 @@ fn a_victim_is_spared_if_the_demand_fits_where_one_was_evicted_for_a_quota() {
     assert_eq!(cluster.killed, ["large.0"]);
     assert_eq!(cluster.running("high").len(), 1);
 }
+
+fn count_held_cpus(cluster: &mut Cluster, role: &'static str) -> f64 {
+    let offered =
+        cluster.team(role).held.iter().map(|offer| Resources::from_proto(&offer.resources).unwrap());
+    offered.map(|resources| resources.scalar("cpus").to_f64()).sum()
+}
+
+#[test]
+fn claimed_room_that_is_on_offer_counts_once_against_the_headroom() {
+    let mut cluster = Cluster::new(&[4, 2, 1]);
+    cluster.set_quota("owed", Some(1.0), None);
+    cluster.start("a", batch("first", 6, 1));
+    cluster.submit("a", batch("large", 1, 4));
+    cluster.team("hoarder");
+    cluster.team("silent");
+    cluster.run(12_000);
+
+    let running = cluster.running("first");
+    let find_task_on = |agent| &running.iter().find(|(index, _)| *index == agent).unwrap().1;
+    for role in ["hoarder", "silent"] {
+        cluster.team(role).conduct = Conduct::Holds;
+    }
+
+    // The first CPU is part of the claim, and the second is free for anyone.
+    for agent in [0, 1] {
+        cluster.finish(find_task_on(agent));
+        cluster.run(1_500);
+    }
+    assert_eq!(["hoarder", "silent"].map(|role| count_held_cpus(&mut cluster, role)), [1.0, 1.0]);
+}
