@@ -38,7 +38,7 @@ pub(super) struct Claims {
     /// The drivers that have a claim.
     pub(super) drivers: BTreeSet<Arc<str>>,
     /// What claims outside guarantees withhold, free or in ordinary offers. It cannot meet a guarantee.
-    withheld_headroom: Quantities,
+    pub(super) withheld_headroom: Quantities,
     /// The frameworks that state their demands.
     pub(super) requesters: BTreeSet<FrameworkId>,
     /// Only drivers are served, while a new leader restores the claims of its predecessor.
@@ -125,21 +125,22 @@ impl Allocator {
         self.claims.withheld_headroom = withheld_headroom;
     }
 
-    /// Returns the withheld headroom, up to the free resources that claims have now. Claimed resources that are on
-    /// offer are already missing from the headroom.
-    pub(super) fn measure_withheld_headroom(&self) -> Quantities {
-        let withheld = self.claims.withheld_headroom;
-        let mut claimed_free = Quantities::default();
+    /// Returns an upper bound of the free, unreserved resources that claims withhold now.
+    pub(super) fn measure_claimed_headroom(&self) -> Quantities {
+        // A restarting driver may take reserved resources that a claim has selected, which then needs unreserved ones.
+        let has_restart = self.demands.iter().any(|demand| demand.held_on.is_some());
+        if has_restart || self.claims.withheld_headroom.is_zero() {
+            return self.claims.withheld_headroom;
+        }
+
+        let mut headroom = Quantities::default();
         for (id, claims) in &self.claims.by_agent {
-            if claimed_free.contains(&withheld) {
-                break;
-            }
             if let Some(agent) = self.agents.get(id) {
                 let claimed = withhold(&mut agent.free.clone(), claims.iter());
-                claimed_free = claimed_free.plus(&self.measure_unreserved(&claimed));
+                headroom = headroom.plus(&self.measure_unreserved(&claimed));
             }
         }
-        withheld.at_most(&claimed_free)
+        headroom
     }
 
     /// Records whether a framework states its demands. Those that do not can overtake a claim.

@@ -48,8 +48,8 @@ pub(super) struct Planner<'a> {
     yielding: Vec<ClientPosition>,
     /// The headroom that those claims withhold on the agent.
     yielded_headroom: Quantities,
-    /// The part of the headroom that claims withhold.
-    withheld_headroom: Quantities,
+    /// The most that claims can withhold of the headroom. What they have in offers is already missing from it.
+    claimed_headroom: Quantities,
     now_ms: u64,
     /// Roles parked for the guarantee stage, and roles parked until the plan ends.
     parked_for_stage: Vec<usize>,
@@ -184,8 +184,8 @@ impl<'a> Planner<'a> {
             headroom: allocator.headroom,
             pieces: Cow::Borrowed(&allocator.pieces.by_agent),
             has_guarantees: ledger.has_guarantees(),
-            withheld_headroom: if ledger.has_guarantees() {
-                allocator.measure_withheld_headroom()
+            claimed_headroom: if ledger.has_guarantees() {
+                allocator.measure_claimed_headroom()
             } else {
                 Quantities::default()
             },
@@ -328,10 +328,14 @@ impl<'a> Planner<'a> {
             self.yielding = holders;
             self.offer_remaining(supply, stage, allocations);
             self.yielding.clear();
-            self.yielded_headroom = Quantities::default();
         }
 
-        withheld += &claims::withhold(&mut supply.remaining, yielding.into_iter());
+        let kept = claims::withhold(&mut supply.remaining, yielding.into_iter());
+        let yielded = std::mem::take(&mut self.yielded_headroom);
+        let overtaken = yielded.minus(&self.allocator.measure_unreserved(&kept));
+        self.claimed_headroom = self.claimed_headroom.minus(&overtaken);
+
+        withheld += &kept;
         self.offer_remaining(supply, stage, allocations);
         // The next stage starts from all that is free.
         supply.remaining += &withheld;
@@ -614,7 +618,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the headroom that claims leave. A framework that may overtake a claim may also take its headroom.
     fn unclaimed_headroom(&self) -> Quantities {
-        self.headroom.minus(&self.withheld_headroom.minus(&self.yielded_headroom))
+        let withheld = self.allocator.claims.withheld_headroom.at_most(&self.claimed_headroom);
+        self.headroom.minus(&withheld.minus(&self.yielded_headroom))
     }
 
     /// Like `allowance`, with this much headroom. `index` is `None` for a role that the ledger does not know.

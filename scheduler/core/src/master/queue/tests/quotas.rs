@@ -278,6 +278,15 @@ fn count_held_cpus(cluster: &mut Cluster, role: &'static str) -> f64 {
 
 #[test]
 fn claimed_room_that_is_on_offer_counts_once_against_the_headroom() {
+    free_a_claimed_and_an_unclaimed_cpu(1_500);
+}
+
+#[test]
+fn claimed_room_counts_once_in_the_plan_that_offers_it() {
+    free_a_claimed_and_an_unclaimed_cpu(0);
+}
+
+fn free_a_claimed_and_an_unclaimed_cpu(gap_ms: u64) {
     let mut cluster = Cluster::new(&[4, 2, 1]);
     cluster.set_quota("owed", Some(1.0), None);
     cluster.start("a", batch("first", 6, 1));
@@ -292,10 +301,9 @@ fn claimed_room_that_is_on_offer_counts_once_against_the_headroom() {
         cluster.team(role).conduct = Conduct::Holds;
     }
 
-    // The first CPU is part of the claim, and the second is free for anyone.
-    for agent in [0, 1] {
-        cluster.finish(find_task_on(agent));
-        cluster.run(1_500);
-    }
+    cluster.finish(find_task_on(0));
+    cluster.run(gap_ms);
+    cluster.finish(find_task_on(1));
+    cluster.run(1_500);
     assert_eq!(["hoarder", "silent"].map(|role| count_held_cpus(&mut cluster, role)), [1.0, 1.0]);
 }
