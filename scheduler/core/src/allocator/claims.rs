@@ -20,6 +20,8 @@ pub(crate) struct AgentClaim {
     pub(crate) shape: Arc<TaskShape>,
     pub(crate) tasks: u32,
     pub(crate) holder: ClaimHolder,
+    /// Its role's guarantee covers it, so what it withholds still counts as headroom.
+    pub(crate) is_guaranteed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -125,20 +127,36 @@ impl Allocator {
         self.claims.withheld_headroom = withheld_headroom;
     }
 
-    /// Returns an upper bound of the free, unreserved resources that claims withhold now.
+    /// Returns an upper bound of the free, unreserved resources that claims outside guarantees withhold now.
     pub(super) fn measure_claimed_headroom(&self) -> Quantities {
-        // A restarting driver may take reserved resources that a claim has selected, which then needs unreserved ones.
-        let has_restart = self.demands.iter().any(|demand| demand.held_on.is_some());
-        if has_restart || self.claims.withheld_headroom.is_zero() {
-            return self.claims.withheld_headroom;
+        let mut headroom = Quantities::default();
+        if self.claims.withheld_headroom.is_zero() {
+            return headroom;
         }
 
-        let mut headroom = Quantities::default();
+        let restarts: BTreeSet<&AgentId> =
+            self.demands.iter().filter_map(|demand| demand.held_on.as_ref()).collect();
         for (id, claims) in &self.claims.by_agent {
-            if let Some(agent) = self.agents.get(id) {
-                let claimed = withhold(&mut agent.free.clone(), claims.iter());
-                headroom = headroom.plus(&self.measure_unreserved(&claimed));
+            let Some(agent) = self.agents.get(id) else { continue };
+            let (yielding, firm): (Vec<_>, Vec<_>) =
+                claims.iter().partition(|claim| matches!(claim.holder, ClaimHolder::Framework(_)));
+
+            let mut free = agent.free.clone();
+            let mut claimed = Resources::new();
+            for claim in firm.into_iter().chain(yielding) {
+                let taken = withhold(&mut free, std::iter::once(claim));
+                if !claim.is_guaranteed {
+                    claimed += &taken;
+                }
             }
+
+            // A restarting driver may take a claim's reserved resources, and the claim then needs unreserved ones.
+            let amounts = if restarts.contains(id) {
+                self.measure(&claimed)
+            } else {
+                self.measure_unreserved(&claimed)
+            };
+            headroom = headroom.plus(&amounts);
         }
         headroom
     }

@@ -23,6 +23,8 @@ pub(super) struct Pacing {
     /// The next time at which a pass could decide differently although nothing has changed.
     deadline_ms: Option<u64>,
     idle_until_ms: u64,
+    /// The present allocation began with a pass.
+    pub(super) is_pass_current: bool,
     /// The next time at which the recovery or a delivery can proceed without a pass.
     pub(super) wake_ms: Option<u64>,
     armed_ms: Option<u64>,
@@ -98,7 +100,8 @@ impl Queue {
 
     pub(crate) fn run_due_pass(&mut self, cx: &Context, out: &Outbox) -> Option<PassResult> {
         let now_ms = cx.now.cluster_ms;
-        if self.due_pass_ms(out).is_none_or(|at_ms| at_ms > now_ms) {
+        self.pacing.is_pass_current = self.due_pass_ms(out).is_some_and(|at_ms| at_ms <= now_ms);
+        if !self.pacing.is_pass_current {
             return None;
         }
 

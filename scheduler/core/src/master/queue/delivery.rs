@@ -126,6 +126,14 @@ impl Queue {
     ) -> Option<Delivery> {
         let now_ms = cx.now.cluster_ms;
         let grants = self.find_grants(cx, key, agents);
+
+        // The role may have used up its guarantee since the last pass. Only a pass counts the leaving tasks.
+        let rests_on_guarantee = |grant: &Grant| self.claim_of(grant).is_some_and(Claim::rests_on_guarantee);
+        if !self.pacing.is_pass_current && grants.iter().any(rests_on_guarantee) {
+            self.mark_changed();
+            return None;
+        }
+
         let entry = self.entries.get_mut(key)?;
         if grants.is_empty() {
             // The urgent round has not looked at the demand's other claims.

@@ -146,6 +146,10 @@ pub(super) struct Claim {
     pub(super) cause: Option<Cause>,
     /// It leaves the headroom pieces of other roles alone.
     pub(super) spares_pieces: bool,
+    /// Its role's guarantee covered it in the last pass.
+    pub(super) is_guaranteed: bool,
+    /// Tasks were evicted for its demand. An evicting claim may also just count on tasks that are leaving anyway.
+    pub(super) has_victims: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +171,11 @@ impl Claim {
         matches!(self.kind, ClaimKind::Waiting { .. })
     }
 
+    /// Returns whether only its role's guarantee entitles the claim to headroom that other guarantees lack.
+    pub(super) fn rests_on_guarantee(&self) -> bool {
+        self.kind == ClaimKind::Evicting && self.cause == Some(Cause::Guarantee) && !self.has_victims
+    }
+
     /// Removes the claim's resources from `available`, as far as it has them, and returns them.
     pub(super) fn take_from(&self, available: &mut Resources) -> Resources {
         let selected = self.spec.shape.select(available, self.tasks);
@@ -180,7 +189,12 @@ impl Claim {
             (_, Some(_)) => ClaimHolder::Urgent,
             (_, None) => ClaimHolder::Framework(self.key.framework.clone()),
         };
-        AgentClaim { shape: self.spec.shape.clone(), tasks: self.tasks, holder }
+        AgentClaim {
+            shape: self.spec.shape.clone(),
+            tasks: self.tasks,
+            holder,
+            is_guaranteed: self.is_guaranteed,
+        }
     }
 }
 

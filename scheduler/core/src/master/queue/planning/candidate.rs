@@ -53,6 +53,8 @@ pub(super) struct Candidate<'a> {
     pub(super) reason: Option<WaitReason>,
     pub(super) within_guarantee: bool,
     pub(super) has_claim: bool,
+    /// Tasks were evicted for a claim that it still has.
+    pub(super) has_victims: bool,
     /// Its present search leaves the headroom pieces of other roles alone.
     pub(super) spares_pieces: bool,
     /// This pass has left out a search for it.
@@ -67,7 +69,16 @@ impl Candidate<'_> {
 
     pub(super) fn claim(&self, tasks: u32, kind: ClaimKind, cause: Option<Cause>) -> Claim {
         let spares_pieces = self.spares_pieces && cause.is_none();
-        Claim { key: self.key.clone(), spec: self.spec.clone(), tasks, kind, cause, spares_pieces }
+        Claim {
+            key: self.key.clone(),
+            spec: self.spec.clone(),
+            tasks,
+            kind,
+            cause,
+            spares_pieces,
+            is_guaranteed: false,
+            has_victims: self.has_victims,
+        }
     }
 
     pub(super) fn admits(&self, site: &Site<'_>) -> bool {

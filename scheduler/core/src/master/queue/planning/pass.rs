@@ -23,6 +23,7 @@ use crate::ids::{FrameworkId, TaskKey};
 use crate::master::context::Context;
 use crate::master::queue::Queue;
 use crate::master::queue::demand::{Claim, ClaimKind, Origin, time_after};
+use crate::master::queue::departures::Departures;
 use crate::master::queue::losses::{Loss, Losses};
 use crate::master::queue::recovery::Recovery;
 use crate::master::queue::view::{DemandKey, WaitReason};
@@ -66,6 +67,7 @@ struct Pass<'a> {
     head: &'a Head,
     recovery: &'a Recovery,
     losses: &'a Losses,
+    departures: &'a Departures,
     /// The losses that no demand of this pass replaces yet, for the frameworks that were asked about.
     open_losses: BTreeMap<FrameworkId, Vec<&'a Loss>>,
     may_evict: bool,
@@ -110,6 +112,7 @@ pub(in crate::master::queue) fn run_pass(
         head: &queue.head,
         recovery: &queue.recovery,
         losses: &queue.losses,
+        departures: &queue.departures,
         open_losses: BTreeMap::new(),
         may_evict: false,
         head_claim: None,
@@ -222,15 +225,18 @@ impl<'a> Pass<'a> {
         demand.scan = demand.scan.or(earlier_scan);
     }
 
-    /// Keeps the claims for which tasks were evicted, as far as they are still wanted and will still fit.
+    /// Keeps the claims for which tasks were evicted, as far as they are still wanted and will still fit. Claims
+    /// that a guarantee has won without victims are kept only while it covers them.
     fn keep_evicting(&mut self, demand: &mut Candidate<'a>) {
         let mut kept: Vec<(Placement, Quantities)> = Vec::new();
         let mut cause = None;
         let mut missing = demand.unplaced;
+        let mut has_victims = false;
         let mut evicting: BTreeMap<usize, u32> = BTreeMap::new();
         for (site, claim) in demand.previous.iter().filter(|(_, claim)| claim.kind == ClaimKind::Evicting) {
             *evicting.entry(*site).or_default() += claim.tasks;
             cause = claim.cause;
+            has_victims |= claim.has_victims;
         }
         let Some(cause) = cause else { return };
 
@@ -248,9 +254,15 @@ impl<'a> Pass<'a> {
         let amounts = kept.iter().fold(Quantities::default(), |sum, (_, amounts)| sum.plus(amounts));
         let obstacle =
             self.survey.quotas_later.find_obstacle(demand.spec.role(), &amounts, &Quantities::default());
+        let rests_on_guarantee = cause == Cause::Guarantee && !has_victims;
+        if rests_on_guarantee && self.count_urgent(demand, cause) < demand.unplaced - missing {
+            return;
+        }
+
         // The victims have made up for the headroom that the claims take.
         if obstacle != Some(QuotaObstacle::Limit) && !(demand.spec.is_gang && missing > 0) {
             demand.within_guarantee = cause == Cause::Guarantee;
+            demand.has_victims = has_victims && !kept.is_empty();
             self.add_claims(demand, kept, ClaimKind::Evicting, Some(cause));
         }
     }
@@ -474,6 +486,9 @@ impl<'a> Pass<'a> {
             self.sweeps.mark_stale();
         }
         demand.scan = Some(Scan::Finished);
+        demand.has_victims |= !eviction.victims.is_empty()
+            || self.departures.victims_of(&demand.key) > 0
+            || self.recovery.is_beneficiary(&demand.key);
         self.add_claims(demand, eviction.placements, ClaimKind::Evicting, Some(cause));
         true
     }

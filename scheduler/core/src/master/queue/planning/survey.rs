@@ -253,7 +253,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Adds a claim that will take `amounts` of unreserved resources, and returns what it withholds now.
-    pub(super) fn add_claim(&mut self, site: usize, claim: Claim, amounts: &Quantities) -> Quantities {
+    pub(super) fn add_claim(&mut self, site: usize, mut claim: Claim, amounts: &Quantities) -> Quantities {
         let allocator = &self.cx.allocator;
         let claims = &self.sites[site].claims;
         let position = match claim.kind {
@@ -273,6 +273,10 @@ impl<'a> Survey<'a> {
             let spare = self.sites[site].room(self.sites[site].pool(), |_| true);
             self.borrow_headroom(unreserved.minus(&allocator.measure_unreserved(&spare)));
         }
+
+        // A demand keeps the room of its victims, even if its role's guarantee no longer covers it.
+        claim.is_guaranteed = claim.cause == Some(Cause::Guarantee)
+            && self.quotas_later.count_guaranteed(claim.spec.role(), amounts) > 0;
         self.charge_quotas(&claim, amounts, &unreserved);
 
         if claim.is_waiting() {
@@ -297,10 +301,7 @@ impl<'a> Survey<'a> {
 
     fn charge_quotas(&mut self, claim: &Claim, amounts: &Quantities, withheld: &Quantities) {
         let role = claim.spec.role();
-        // A demand keeps the room that was made for it, even if its role's guarantee no longer covers it.
-        let is_guaranteed =
-            claim.cause == Some(Cause::Guarantee) && self.quotas_later.count_guaranteed(role, amounts) > 0;
-        if !is_guaranteed {
+        if !claim.is_guaranteed {
             self.withheld_headroom = self.withheld_headroom.plus(withheld);
         }
 
@@ -309,7 +310,7 @@ impl<'a> Survey<'a> {
                 self.quotas_now.charge(role, amounts);
             }
             // The headroom for a guarantee is already set aside.
-            ClaimKind::Evicting | ClaimKind::Waiting { .. } if is_guaranteed => {}
+            ClaimKind::Evicting | ClaimKind::Waiting { .. } if claim.is_guaranteed => {}
             ClaimKind::Evicting | ClaimKind::Waiting { start_by_ms: None } => {
                 self.quotas_now.withhold(withheld)
             }

@@ -278,32 +278,119 @@ fn count_held_cpus(cluster: &mut Cluster, role: &'static str) -> f64 {
 
 #[test]
 fn claimed_room_that_is_on_offer_counts_once_against_the_headroom() {
-    free_a_claimed_and_an_unclaimed_cpu(1_500);
+    assert_eq!(free_a_claimed_and_an_unclaimed_cpu(&mut fill_all_but_the_headroom(), 1_500), [1.0, 1.0]);
 }
 
 #[test]
 fn claimed_room_counts_once_in_the_plan_that_offers_it() {
-    free_a_claimed_and_an_unclaimed_cpu(0);
+    assert_eq!(free_a_claimed_and_an_unclaimed_cpu(&mut fill_all_but_the_headroom(), 0), [1.0, 1.0]);
 }
 
-fn free_a_claimed_and_an_unclaimed_cpu(gap_ms: u64) {
+#[test]
+fn claimed_room_counts_once_beside_a_claim_within_a_guarantee() {
+    let mut cluster = Cluster::new(&[4, 2, 3, 1, 1]);
+    cluster.start("a", batch("first", 11, 1));
+    cluster.set_quota("owed", Some(3.0), None);
+    for agent in [2, 3, 4] {
+        finish_first_on(&mut cluster, agent);
+    }
+    cluster.submit("owed", batch("guaranteed", 1, 3));
+
+    let [first, second] = free_a_claimed_and_an_unclaimed_cpu(&mut cluster, 1_500);
+    assert_eq!(first + second, 2.0);
+}
+
+#[test]
+fn claimed_room_counts_once_while_a_driver_waits_for_its_restart() {
+    let mut cluster = Cluster::new(&[4, 2]);
+    cluster.start("a", batch("first", 6, 1));
+    let agent = cluster.harness.agent("cpus:1;mem:4096");
+    cluster.agents.push(agent);
+    submit_driver(&mut cluster, "d", "limited", "cpus:1;mem:32");
+    cluster.run(200);
+    cluster.set_quota("limited", None, Some(0.5));
+    cluster.set_quota("owed", Some(1.0), None);
+    cluster.report("d.g1", TaskState::TaskFailed);
+
+    assert_eq!(free_a_claimed_and_an_unclaimed_cpu(&mut cluster, 1_500), [1.0, 1.0]);
+}
+
+fn fill_all_but_the_headroom() -> Cluster {
     let mut cluster = Cluster::new(&[4, 2, 1]);
     cluster.set_quota("owed", Some(1.0), None);
     cluster.start("a", batch("first", 6, 1));
+    cluster
+}
+
+fn finish_first_on(cluster: &mut Cluster, agent: usize) {
+    let (_, task) = cluster.running("first").into_iter().find(|(index, _)| *index == agent).unwrap();
+    cluster.finish(&task);
+}
+
+/// Lets a demand claim the first agent, and frees a CPU there and one on the second agent. Returns the CPUs that
+/// two frameworks without demands are then offered.
+fn free_a_claimed_and_an_unclaimed_cpu(cluster: &mut Cluster, gap_ms: u64) -> [f64; 2] {
     cluster.submit("a", batch("large", 1, 4));
     cluster.team("hoarder");
     cluster.team("silent");
     cluster.run(12_000);
-
-    let running = cluster.running("first");
-    let find_task_on = |agent| &running.iter().find(|(index, _)| *index == agent).unwrap().1;
     for role in ["hoarder", "silent"] {
         cluster.team(role).conduct = Conduct::Holds;
     }
 
-    cluster.finish(find_task_on(0));
+    finish_first_on(cluster, 0);
     cluster.run(gap_ms);
-    cluster.finish(find_task_on(1));
+    finish_first_on(cluster, 1);
     cluster.run(1_500);
-    assert_eq!(["hoarder", "silent"].map(|role| count_held_cpus(&mut cluster, role)), [1.0, 1.0]);
+    ["hoarder", "silent"].map(|role| count_held_cpus(cluster, role))
+}
+
+/// Returns a full cluster, in which demand `job` has claimed the CPU of a task that its own framework is killing.
+fn claim_the_room_of_a_leaving_task() -> Cluster {
+    let mut cluster = Cluster::new(&[2]);
+    cluster.start("other", batch("filler", 2, 1));
+    cluster.set_quota("a", Some(1.0), None);
+    cluster.set_quota("idle", Some(1.0), None);
+    let peer = cluster.team("other").peer.clone();
+    cluster.harness.kill(&peer, "filler.0");
+    cluster.submit("a", batch("job", 1, 1));
+    cluster.run(2_000);
+    cluster
+}
+
+#[test]
+fn a_claim_without_victims_is_met_within_its_guarantee() {
+    let mut cluster = claim_the_room_of_a_leaving_task();
+    cluster.finish_kills();
+
+    assert_eq!(cluster.running("job").len(), 1);
+}
+
+#[test]
+fn a_claim_without_victims_ends_with_its_guarantee() {
+    for gap_ms in [0, 2_000] {
+        let mut cluster = claim_the_room_of_a_leaving_task();
+        cluster.set_quota("a", None, None);
+        cluster.run(gap_ms);
+        cluster.finish_kills();
+        cluster.run(2_000);
+
+        assert!(cluster.running("job").is_empty(), "after {gap_ms} ms");
+        cluster.assert_waits("job", WaitReason::OtherGuarantees);
+    }
+}
+
+#[test]
+fn a_claim_with_victims_outlives_its_guarantee() {
+    let mut cluster = Cluster::new(&[2]);
+    cluster.start("other", batch("filler", 2, 1).preemptible());
+    cluster.set_quota("a", Some(1.0), None);
+    cluster.set_quota("idle", Some(1.0), None);
+    cluster.submit("a", batch("job", 1, 1));
+    cluster.run(2_000);
+    cluster.set_quota("a", None, None);
+    cluster.run(2_000);
+    cluster.finish_kills();
+
+    assert_eq!((cluster.running("job").len(), cluster.killed.len()), (1, 1));
 }

@@ -135,6 +135,7 @@ fn new_candidate<'a>(
         scan: None,
         reason: is_suspended.then_some(WaitReason::Declined),
         within_guarantee: false,
+        has_victims: false,
         spares_pieces: false,
         has_claim: false,
         is_skipped: false,
