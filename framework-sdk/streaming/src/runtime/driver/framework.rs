@@ -17,11 +17,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::fleet::Fleet;
-use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
+use super::pool::{ConnectedExecutors, PoolEvent};
 use super::receivers::ReceiverAgents;
 use super::{demands, resources};
 use crate::language::job::Job;
-use crate::runtime::batch::SlotFailure;
 use crate::runtime::environment;
 use crate::runtime::fail_point;
 use crate::runtime::program::attach_program;
@@ -32,14 +31,14 @@ use crate::runtime::receiver::{
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::stall::{StallReason, StallTracker};
 
+mod health;
+
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
 /// The same after a replacement on suspicion, by which time all live agents have found the leader.
 const SUSPICION_RECONCILE_DELAY: Duration = Duration::from_millis(150);
 /// How long to try spreading executors across agents before accepting any agent.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long executors may be unplaced before the shortage is reported.
-const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest time between two ticks while executors are missing, starting or suspect.
@@ -52,8 +51,6 @@ const REFUSE_SECONDS: f64 = 600.0;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const KILL_GRACE_MS: u64 = 1000;
 const FAILOVER_TIMEOUT_SECONDS: f64 = 3600.0;
-/// Maximum number of agents listed in a message about missing shared directories.
-const MAX_LISTED_AGENTS: usize = 3;
 
 /// Returns the `FrameworkInfo` of a job.
 pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
@@ -323,101 +320,6 @@ impl FrameworkScheduler {
             warn!(agent, "{description} is missing or not shared on this agent; its executor cannot work");
             self.fleet.on_unshared(self.now_ms(), agent, dir);
         }
-    }
-
-    fn pool_health(&self, now_ms: u64) -> PoolHealth {
-        if let Some(dir) = self.lost_dir {
-            let dir = dir.describe(&self.job);
-            return Err(SlotFailure::transient(format!(
-                "{dir} was replaced or emptied after this driver started"
-            )));
-        }
-
-        let unshared = self.fleet.unshared_agents();
-        let count = unshared.len();
-        if count == 0 {
-            let has_executors = !self.connected.executors().is_empty();
-            let fault = self.receivers.as_ref().and_then(ReceiverAgents::describe_fault);
-            return Ok(fault.or(if has_executors { self.shortage() } else { self.describe_unresponsive() }));
-        }
-
-        let named: Vec<String> = unshared
-            .take(MAX_LISTED_AGENTS)
-            .map(|(agent, dir)| format!("{} on agent {agent}", dir.describe(&self.job)))
-            .collect();
-        let more = if count > MAX_LISTED_AGENTS {
-            format!(" and {} more", count - MAX_LISTED_AGENTS)
-        } else {
-            String::new()
-        };
-        let remedy = self.fleet.unshared_agents().next().map_or("", |(_, dir)| dir.remedy());
-        let text = format!(
-            "executors did not find the driver's directories, which all agents must share: {}{more}; {remedy}",
-            named.join(", ")
-        );
-
-        if self.fleet.has_no_usable_agent(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
-    }
-
-    /// Says why a new job does not run its first batch yet. Until then, its paths can still be changed freely.
-    fn describe_hold(&self, now_ms: u64) -> Option<String> {
-        if !self.fleet.awaits_sharing() {
-            return None;
-        }
-        if self.fleet.unshared_agents().len() > 0 {
-            return self.pool_health(now_ms).unwrap_or_else(|failure| Some(failure.message));
-        }
-
-        let dirs: Vec<_> =
-            shared_dirs::list_shared(&self.job).iter().map(|dir| dir.describe(&self.job)).collect();
-        (!dirs.is_empty())
-            .then(|| format!("no other agent has confirmed yet that it shares {}", dirs.join(" and ")))
-    }
-
-    /// Agents that lack a directory get no executor, which must not be reported as a lack of resources.
-    fn describe_missing_receivers(&self, now_ms: u64) -> Option<String> {
-        match self.pool_health(now_ms) {
-            Ok(warning) => self.describe_hold(now_ms).or(warning).or_else(|| self.shortage()),
-            Err(failure) => Some(failure.message),
-        }
-    }
-
-    /// Describes the executor shortage, if no offer has fit the missing executors for a while.
-    fn shortage(&self) -> Option<String> {
-        if self.shortage_since?.elapsed() < SHORTAGE_REPORT_DELAY {
-            return None;
-        }
-
-        let running = self.connected.executors().len();
-        let wanted = self.job.executors.count;
-        let unfit = self.fleet.describe_unfit(self.now_ms()).map(str::to_owned);
-        if let Some(cause) = self.describe_unresponsive().or(unfit) {
-            return Some(format!("{running} of {wanted} executors run: {cause}"));
-        }
-
-        let agent = if self.job.source.has_receivers() { "no other agent" } else { "no agent" };
-        Some(format!(
-            "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
-        ))
-    }
-
-    /// Names the hosts on which executors have stopped working. More resources would not bring those back.
-    fn describe_unresponsive(&self) -> Option<String> {
-        let describe = |agent: &str| match self.hosts.get(agent) {
-            Some(ip) => format!("{ip} (agent {agent})"),
-            None => {
-                let host = self.receivers.as_ref().and_then(|receivers| receivers.describe_host(agent));
-                host.unwrap_or_else(|| format!("agent {agent}"))
-            }
-        };
-
-        let agents = self.fleet.list_unresponsive_agents(self.now_ms());
-        let hosts = Vec::from_iter(agents.into_iter().take(MAX_LISTED_AGENTS).map(describe)).join(", ");
-        (!hosts.is_empty()).then(|| {
-            format!(
-                "the executor on {hosts} is silent or stuck; check that host's power, links, ports and disk"
-            )
-        })
     }
 
     async fn tick(&mut self) -> Result<(), DriverGone> {
