@@ -2,7 +2,7 @@
 //!
 //! A pass may be older than the last changes, so everything is checked again against the allocator's present state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tepui_proto::resources::{Amount, Resources};
@@ -96,21 +96,30 @@ impl Queue {
         held_on.any(|agent| cx.allocator.is_offerable(agent))
     }
 
-    pub(crate) fn list_claimed_agents(&self, round: Round) -> BTreeMap<DemandKey, Vec<AgentId>> {
+    /// Lists the demands with their claimed agents, in the order of delivery.
+    pub(crate) fn list_claimed_agents(&self, round: Round) -> Vec<(DemandKey, Vec<AgentId>)> {
         if self.claims.is_empty() || self.recovery.is_paused() {
-            return BTreeMap::new();
+            return Vec::new();
         }
 
         let mut agents_by_demand: BTreeMap<DemandKey, Vec<AgentId>> = BTreeMap::new();
+        let mut resting_on_guarantee: BTreeSet<&DemandKey> = BTreeSet::new();
         for (agent, claims) in &self.claims {
             for claim in claims.iter().filter(|claim| round != Round::Urgent || claim.cause.is_some()) {
                 let agents = agents_by_demand.entry(claim.key.clone()).or_default();
                 if agents.last() != Some(agent) {
                     agents.push(agent.clone());
                 }
+                if claim.rests_on_guarantee() {
+                    resting_on_guarantee.insert(&claim.key);
+                }
             }
         }
-        agents_by_demand
+
+        // These go first, or another delivery could use up the guarantee that the pass has confirmed for them.
+        let mut demands: Vec<_> = agents_by_demand.into_iter().collect();
+        demands.sort_by_key(|(key, _)| !resting_on_guarantee.contains(key));
+        demands
     }
 
     pub(crate) fn begin_deliveries(&mut self, cx: &Context) {

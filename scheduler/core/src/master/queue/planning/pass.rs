@@ -226,11 +226,10 @@ impl<'a> Pass<'a> {
     }
 
     /// Keeps the claims for which tasks were evicted, as far as they are still wanted and will still fit. Claims
-    /// that a guarantee has won without victims are kept only while it covers them.
+    /// that a guarantee has won without victims are kept only as far as it covers them.
     fn keep_evicting(&mut self, demand: &mut Candidate<'a>) {
         let mut kept: Vec<(Placement, Quantities)> = Vec::new();
         let mut cause = None;
-        let mut missing = demand.unplaced;
         let mut has_victims = false;
         let mut evicting: BTreeMap<usize, u32> = BTreeMap::new();
         for (site, claim) in demand.previous.iter().filter(|(_, claim)| claim.kind == ClaimKind::Evicting) {
@@ -240,13 +239,17 @@ impl<'a> Pass<'a> {
         }
         let Some(cause) = cause else { return };
 
+        let rests_on_guarantee = cause == Cause::Guarantee && !has_victims;
+        let max_tasks = if rests_on_guarantee { self.count_urgent(demand, cause) } else { u32::MAX };
+        let mut kept_tasks = 0;
         for (index, claimed) in evicting {
             let pool = self.survey.pool_after(index, |ending| ending == Ending::Leaving);
             let site = &self.survey.sites[index];
             let room = site.room(pool, |_| true);
+            let missing = demand.unplaced.min(max_tasks) - kept_tasks;
             let tasks = demand.count_in(site, &room).min(claimed).min(missing);
             if tasks > 0 && demand.admits(site) {
-                missing -= tasks;
+                kept_tasks += tasks;
                 kept.push((Placement { site: index, tasks }, demand.measure(&self.survey, &room, tasks)));
             }
         }
@@ -254,14 +257,11 @@ impl<'a> Pass<'a> {
         let amounts = kept.iter().fold(Quantities::default(), |sum, (_, amounts)| sum.plus(amounts));
         let obstacle =
             self.survey.quotas_later.find_obstacle(demand.spec.role(), &amounts, &Quantities::default());
-        let rests_on_guarantee = cause == Cause::Guarantee && !has_victims;
-        if rests_on_guarantee && self.count_urgent(demand, cause) < demand.unplaced - missing {
-            return;
-        }
+        let is_partial_gang = demand.spec.is_gang && kept_tasks < demand.unplaced;
 
         // The victims have made up for the headroom that the claims take.
-        if obstacle != Some(QuotaObstacle::Limit) && !(demand.spec.is_gang && missing > 0) {
-            demand.within_guarantee = cause == Cause::Guarantee;
+        if obstacle != Some(QuotaObstacle::Limit) && !is_partial_gang {
+            demand.within_guarantee = cause == Cause::Guarantee && max_tasks > 0;
             demand.has_victims = has_victims && !kept.is_empty();
             self.add_claims(demand, kept, ClaimKind::Evicting, Some(cause));
         }

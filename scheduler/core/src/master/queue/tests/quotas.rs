@@ -394,3 +394,52 @@ fn a_claim_with_victims_outlives_its_guarantee() {
 
     assert_eq!((cluster.running("job").len(), cluster.killed.len()), (1, 1));
 }
+
+#[test]
+fn claims_without_victims_stay_as_far_as_a_smaller_guarantee_covers_them() {
+    let mut cluster = Cluster::new(&[2]);
+    cluster.start("other", batch("filler", 2, 1));
+    cluster.set_quota("a", Some(2.0), None);
+    let peer = cluster.team("other").peer.clone();
+    cluster.harness.kill(&peer, "filler.0");
+    cluster.harness.kill(&peer, "filler.1");
+    cluster.submit("a", batch("job", 2, 1));
+    cluster.run(2_000);
+
+    // A demand cannot claim again while its framework is away.
+    let connection = cluster.team("a").peer.connection;
+    cluster.harness.break_stream(connection);
+    cluster.set_quota("a", Some(1.0), None);
+    cluster.run(2_000);
+
+    let state = cluster.state_of("job");
+    assert!(matches!(state, DemandState::Claiming { .. }), "{state:?}");
+}
+
+#[test]
+fn a_replacement_and_a_claim_without_victims_do_not_both_use_one_guarantee() {
+    let mut cluster = Cluster::new(&[1]);
+    cluster.start("a", batch("api", 1, 1).service());
+    let agent = cluster.harness.agent("cpus:2;mem:4096");
+    cluster.agents.push(agent);
+    cluster.start("other", batch("filler", 2, 1));
+    cluster.lose_agent(0);
+    cluster.set_quota("a", Some(1.0), None);
+    cluster.set_quota("idle", Some(1.0), None);
+
+    let peer = cluster.team("other").peer.clone();
+    cluster.harness.kill(&peer, "filler.0");
+    cluster.submit("a", batch("job", 1, 1));
+    cluster.run(2_000);
+    cluster.team("a").work[0].demand.count = Some(1);
+    cluster.state_demands("a");
+    cluster.run(2_000);
+
+    // The quota update runs a pass, so the next pass finds the room of both tasks free.
+    cluster.set_quota("unused", None, Some(1.0));
+    cluster.report("filler.0", TaskState::TaskKilled);
+    cluster.finish("filler.1");
+    cluster.run(2_000);
+
+    assert_eq!(cluster.running("api").len() + cluster.running("job").len(), 1);
+}
