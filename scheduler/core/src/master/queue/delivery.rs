@@ -134,7 +134,7 @@ impl Queue {
         round: Round,
     ) -> Option<Delivery> {
         let now_ms = cx.now.cluster_ms;
-        let grants = self.find_grants(cx, key, agents);
+        let mut grants = self.find_grants(cx, key, agents);
 
         // The role may have used up its guarantee since the last pass. Only a pass counts the leaving tasks.
         let rests_on_guarantee = |grant: &Grant| self.claim_of(grant).is_some_and(Claim::rests_on_guarantee);
@@ -142,6 +142,9 @@ impl Queue {
             self.mark_changed();
             return None;
         }
+
+        // The demand's other grants could use up the guarantee too.
+        grants.sort_by_key(|grant| !rests_on_guarantee(grant));
 
         let entry = self.entries.get_mut(key)?;
         if grants.is_empty() {

@@ -397,7 +397,7 @@ fn a_claim_with_victims_outlives_its_guarantee() {
 
 #[test]
 fn claims_without_victims_stay_as_far_as_a_smaller_guarantee_covers_them() {
-    let mut cluster = Cluster::new(&[2]);
+    let mut cluster = Cluster::new(&[1, 1]);
     cluster.start("other", batch("filler", 2, 1));
     cluster.set_quota("a", Some(2.0), None);
     let peer = cluster.team("other").peer.clone();
@@ -413,7 +413,7 @@ fn claims_without_victims_stay_as_far_as_a_smaller_guarantee_covers_them() {
     cluster.run(2_000);
 
     let state = cluster.state_of("job");
-    assert!(matches!(state, DemandState::Claiming { .. }), "{state:?}");
+    assert!(matches!(&state, DemandState::Claiming { agents, .. } if agents.len() == 1), "{state:?}");
 }
 
 #[test]
@@ -442,4 +442,41 @@ fn a_replacement_and_a_claim_without_victims_do_not_both_use_one_guarantee() {
     cluster.run(2_000);
 
     assert_eq!(cluster.running("api").len() + cluster.running("job").len(), 1);
+}
+
+#[test]
+fn one_demand_does_not_use_its_guarantee_for_a_replacement_and_for_a_claim_without_victims() {
+    let ask_for = |cluster: &mut Cluster, count| {
+        cluster.team("a").work[0].demand.count = Some(count);
+        cluster.state_demands("a");
+        cluster.run(2_000);
+    };
+
+    for leaving in 0..2 {
+        let mut cluster = Cluster::new(&[1]);
+        cluster.start("a", batch("api", 1, 1).service());
+        for _ in 0..2 {
+            let agent = cluster.harness.agent("cpus:1;mem:4096");
+            cluster.agents.push(agent);
+        }
+        cluster.start("other", batch("filler", 2, 1));
+        cluster.set_quota("a", Some(2.0), None);
+        cluster.set_quota("idle", Some(1.0), None);
+
+        let fillers = cluster.running("filler");
+        let peer = cluster.team("other").peer.clone();
+        cluster.harness.kill(&peer, &fillers[leaving].1);
+        ask_for(&mut cluster, 1);
+        cluster.lose_agent(0);
+        cluster.set_quota("a", Some(1.0), None);
+        ask_for(&mut cluster, 2);
+
+        // The quota update runs a pass, so the next pass finds the room of both tasks free.
+        cluster.set_quota("unused", None, Some(1.0));
+        cluster.report(&fillers[leaving].1, TaskState::TaskKilled);
+        cluster.finish(&fillers[1 - leaving].1);
+        cluster.run(2_000);
+
+        assert_eq!(cluster.running("api").len(), 1, "task {leaving} was leaving");
+    }
 }
