@@ -118,7 +118,7 @@ async fn inject_and_repair(
 
     fault.repair(cluster, victim).await?;
     if fault == Fault::WipedDisk {
-        vault.abandon(cluster, &cluster.hosts[victim].name())?;
+        vault.abandon(cluster, &cluster.hosts[victim].name()).await?;
     }
     oracles::follow_advice(cluster).await?;
     Ok(resumed_after)

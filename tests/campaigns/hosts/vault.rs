@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use tepui_testkit::hosts::Site;
 
+use super::runner::wait_for_command;
 use super::{HostCluster, wait_for};
 
 const JOB: &str = "
@@ -46,11 +47,21 @@ impl Vault {
     }
 
     /// Gives up the volumes of a host whose disk was wiped.
-    pub(super) fn abandon(&self, cluster: &HostCluster, host: &str) -> anyhow::Result<()> {
+    pub(super) async fn abandon(&self, cluster: &HostCluster, host: &str) -> anyhow::Result<()> {
         for (index, volume) in self.volumes.iter().enumerate() {
-            if volume.host == host {
-                cluster.cli(&format!("job abandon-volumes vault {index}"))?;
+            if volume.host != host {
+                continue;
             }
+
+            // The job's driver learns of the removal only after `tepui agents gone` has returned.
+            let command = format!("job abandon-volumes vault {index}");
+            let is_advised = async || {
+                let status = cluster.cli("job status vault --output json")?;
+                anyhow::ensure!(status.contains(&command), "{status}");
+                Ok(())
+            };
+            wait_for_command("the advice to abandon the volumes", is_advised).await?;
+            cluster.cli(&command)?;
         }
         Ok(())
     }

@@ -249,7 +249,8 @@ impl Job {
         let Some(pin) = self.stored.pins.get(&index).filter(|pin| pin.agent_unknown) else {
             return Err(Rejection::Conflict(format!(
                 "instance {index} of job '{}' does not wait for volumes on a removed agent; \
-                 if its agent is unreachable for good, run `tepui agents gone`",
+                 if its agent is unreachable for good, run `tepui agents gone`, \
+                 and wait until `tepui job status` reports the removal",
                 self.stored.name
             )));
         };
