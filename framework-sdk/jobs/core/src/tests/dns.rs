@@ -88,3 +88,24 @@ fn a_new_driver_publishes_missing_names_and_never_rewrites_the_first_page() {
     assert_eq!(cluster.registers.keys().filter(|key| key.starts_with(KEY_PREFIX)).count(), 2);
     assert_eq!(cluster.registers[&first_key], marker);
 }
+
+#[test]
+fn the_status_lists_the_active_jobs_that_start_after_a_service_or_use_its_name() {
+    let build_client = |name: &str, host: &str| {
+        let mut spec = job(name, JobKind::Service, 1, 0.5);
+        spec.task.env.insert("DATABASE".to_owned(), format!("{host}:5432"));
+        spec
+    };
+
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.run(&build_client("db", "db.web.tepui"));
+    cluster.run(&JobSpec { after: vec!["db".to_owned()], ..build_client("after", "localhost") });
+    cluster.run(&build_client("braces", "db.${TEPUI_DNS_DOMAIN}"));
+    cluster.run(&build_client("literal", "db.web.tepui"));
+    cluster.run(&build_client("variable", "db.$TEPUI_DNS_DOMAIN"));
+    cluster.run(&build_client("stopped", "db.web.tepui"));
+    cluster.apply(Command::Stop { name: "stopped".to_owned(), purge: false });
+    cluster.run(&JobSpec { after: vec!["literal".to_owned()], ..build_client("other", "db.other.tepui") });
+
+    assert_eq!(cluster.status("db").dependents, ["after", "braces", "literal", "variable"]);
+}

@@ -91,6 +91,8 @@ impl TestCluster {
     }
 
     pub(super) fn respond_to_probe(&mut self, probe: call::reconcile::Task) {
+        self.probed_agents.extend(probe.agent_id.iter().map(|agent| agent.value().to_owned()));
+
         let ids = match &probe.agent_id {
             Some(agent) => vec![agent.value()],
             None if !self.unclaimed.is_empty() => self.free.keys().map(String::as_str).collect(),

@@ -59,6 +59,8 @@ struct TestCluster {
     /// The masters are of an earlier release, which does not know probes.
     lacks_reports: bool,
     ignores_probes: bool,
+    /// The agent of each answered probe that has named one.
+    probed_agents: Vec<String>,
     /// The agents and IDs of volumes that are newer than a restore.
     unclaimed: Vec<(String, String)>,
     /// The closed agents have not registered since a restore.

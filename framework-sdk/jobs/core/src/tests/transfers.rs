@@ -89,6 +89,17 @@ fn a_transfer_stops_nothing_without_room_or_beyond_max_unavailable() {
 }
 
 #[test]
+fn a_move_without_a_target_keeps_asking_for_the_offers_that_it_has_declined() {
+    let mut cluster = TestCluster::new(2, 4);
+    cluster.roll_out(&JobSpec { count: 2, max_per_agent: Some(1), ..database(1.0, 10) });
+    cluster.prepare(0, &MOVE);
+
+    let revives = cluster.revives;
+    cluster.advance(5_000);
+    assert!(cluster.revives > revives);
+}
+
+#[test]
 fn an_instance_resumes_on_its_source_when_the_client_is_lost() {
     let mut cluster = start(2, 1);
     let before = cluster.volumes();

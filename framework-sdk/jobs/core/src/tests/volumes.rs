@@ -432,3 +432,16 @@ fn abandoned_volumes_that_an_operator_has_destroyed_are_forgotten() {
     cluster.advance(300_000);
     assert!(cluster.suppressed && !cluster.registers.contains_key("abandoned.volumes"));
 }
+
+#[test]
+fn an_update_asks_only_once_about_the_closed_agent_of_a_vacant_index() {
+    let mut cluster = TestCluster::new(2, 4);
+    cluster.roll_out(&database(1.0, 10));
+    cluster.closed.insert("h0".to_owned());
+    cluster.end("db", TaskState::TaskFailed);
+
+    cluster.probed_agents.clear();
+    cluster.run(&database(0.5, 10));
+    cluster.advance(70_000);
+    assert_eq!(cluster.probed_agents, ["h0"]);
+}
