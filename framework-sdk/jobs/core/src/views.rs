@@ -285,8 +285,8 @@ impl Job {
             return Some(WaitingReason::other(text));
         }
 
-        let pinned = self.service.wanted.iter().find_map(|index| job.pins.get_key_value(index));
-        if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
+        let pins = || self.service.wanted.iter().filter_map(|index| job.pins.get_key_value(index));
+        if let Some((index, PinRecord { agent, host, .. })) = pins().find(|(_, pin)| pin.agent_unknown) {
             let text = format!(
                 "instance {index} has its volumes on {host}, whose agent {agent} was removed; \
                  if it will not return, restore them with `tepui volume import`, \
@@ -296,6 +296,7 @@ impl Job {
             return Some(WaitingReason::other(text));
         }
 
+        let pinned = pins().next();
         let mut reasons =
             Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
         reasons.extend(self.placement.inquiries.explain(job, &self.placement.ports, context));

@@ -445,3 +445,21 @@ fn an_update_asks_only_once_about_the_closed_agent_of_a_vacant_index() {
     cluster.advance(70_000);
     assert_eq!(cluster.probed_agents, ["h0"]);
 }
+
+#[test]
+fn the_status_names_a_removed_agent_although_another_instance_waits_too() {
+    for index in 0..2 {
+        let mut cluster = TestCluster::new(2, 1);
+        cluster.roll_out(&JobSpec { count: 2, ..database(1.0, 10) });
+        let agent = cluster.agents_of("db")[index].to_owned();
+        cluster.closed.extend(["h0".to_owned(), "h1".to_owned()]);
+        cluster.end("db", TaskState::TaskGone);
+
+        let agent_id = Some(v1::AgentId { value: Some(agent) });
+        let state = Some(TaskState::TaskGoneByOperator.into());
+        cluster.update(&format!("db.0.{index}.0"), v1::TaskStatus { agent_id, state, ..Default::default() });
+
+        let reason = cluster.reason("db");
+        assert!(reason.contains(&format!("tepui job abandon-volumes db {index}")), "{reason}");
+    }
+}
