@@ -256,13 +256,20 @@ impl Job {
         plan
     }
 
+    /// Returns the waiting instance that the status explains, with its pin. One whose agent was removed comes first,
+    /// because it needs the user's decision.
+    fn find_waiting_pin(&self) -> Option<(&u32, &PinRecord)> {
+        let pins = self.service.wanted.iter().filter_map(|index| self.stored.pins.get_key_value(index));
+        pins.min_by_key(|(_, pin)| !pin.agent_unknown)
+    }
+
     fn describe_demand(&self) -> Option<JobDemand> {
         if self.demand.key.is_none() || self.stored.record.purge {
             return None;
         }
 
         let spec = self.spec_to_place();
-        let pin = self.service.wanted.iter().find_map(|index| self.stored.pins.get(index));
+        let pin = self.find_waiting_pin().map(|(_, pin)| pin);
         Some(JobDemand {
             resources: spec.task.resources.clone(),
             constraints: spec.task.constraints.iter().map(ToString::to_string).collect(),
@@ -285,8 +292,8 @@ impl Job {
             return Some(WaitingReason::other(text));
         }
 
-        let pins = || self.service.wanted.iter().filter_map(|index| job.pins.get_key_value(index));
-        if let Some((index, PinRecord { agent, host, .. })) = pins().find(|(_, pin)| pin.agent_unknown) {
+        let pinned = self.find_waiting_pin();
+        if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
             let text = format!(
                 "instance {index} has its volumes on {host}, whose agent {agent} was removed; \
                  if it will not return, restore them with `tepui volume import`, \
@@ -296,7 +303,6 @@ impl Job {
             return Some(WaitingReason::other(text));
         }
 
-        let pinned = pins().next();
         let mut reasons =
             Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
         reasons.extend(self.placement.inquiries.explain(job, &self.placement.ports, context));

@@ -455,11 +455,15 @@ fn the_status_names_a_removed_agent_although_another_instance_waits_too() {
         cluster.closed.extend(["h0".to_owned(), "h1".to_owned()]);
         cluster.end("db", TaskState::TaskGone);
 
-        let agent_id = Some(v1::AgentId { value: Some(agent) });
+        let agent_id = Some(v1::AgentId { value: Some(agent.clone()) });
         let state = Some(TaskState::TaskGoneByOperator.into());
         cluster.update(&format!("db.0.{index}.0"), v1::TaskStatus { agent_id, state, ..Default::default() });
 
         let reason = cluster.reason("db");
         assert!(reason.contains(&format!("tepui job abandon-volumes db {index}")), "{reason}");
+
+        // The masters choose the remedy in `tepui status` by this agent.
+        let demand = cluster.status("db").summary.demand.unwrap();
+        assert_eq!(demand.agent_id, Some(agent));
     }
 }
