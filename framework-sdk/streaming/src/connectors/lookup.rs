@@ -29,7 +29,7 @@ use crate::connectors::source::files::open_file::OpenFile;
 use crate::connectors::source::format::{Decoded, RecordDecoder, find_line};
 use crate::connectors::source::{ScanLimits, SourceError};
 use crate::language::job::{Directory, Executors, Job, Join, LookupTable, Source};
-use crate::language::value::{Column, CutColumns, Type, Value};
+use crate::language::value::{CutColumns, Type, Value};
 use crate::operators::{LookupRows, Pipeline};
 use crate::storage::register::{TableSummary, TableUsage};
 
@@ -368,12 +368,11 @@ impl Lookup {
         let path = table.path.parent().unwrap_or(Path::new("")).to_owned();
         let name = table.path.file_name().unwrap_or_default().to_string_lossy();
         let keys = table.list_keys();
-        let matched = keys
-            .iter()
-            .zip(&self.key_types)
-            .map(|(key, kind)| Column { name: (*key).to_owned(), kind: *kind });
         // Without a header, the key comes first.
-        let columns: Vec<Column> = matched.chain(table.columns.iter().cloned()).collect();
+        let mut columns = table.type_keys(self.key_types.iter().copied());
+        if !table.has_only_key {
+            columns.extend_from_slice(&table.columns);
+        }
         let dir = Directory { path, dialect: table.dialect, ..Directory::default() };
         let mut source = Source::for_table(dir, columns, table.notation.clone());
         source.null_values.clone_from(&table.null_values);

@@ -19,6 +19,7 @@ pub(crate) use self::format::{TimeParser, format_with_pattern, infer_epoch_forma
 pub(crate) use self::spelling::{parse_date, parse_date_of_timestamp, parse_precise, parse_timestamp};
 pub(crate) use self::zone::Zone;
 
+pub(crate) const HOUR_MS: i64 = 3_600_000;
 pub(crate) const DAY_MS: i64 = 86_400_000;
 pub(crate) const DAY_US: i64 = DAY_MS * 1000;
 /// The wall-clock time at which the steps of `time_bucket` begin by default: Monday, 2000-01-03.

@@ -39,6 +39,8 @@ pub(super) struct IndexBuilder {
     /// The number of rows whose first key column is not null. It is the same for all joins with a table.
     pub(super) row_count: u64,
     matched_keys: usize,
+    /// For a table that has only its key, how many columns of the key a join appends.
+    appended_keys: Option<usize>,
     /// The positions of the key's other columns among the table's `columns`.
     other_keys: Vec<usize>,
     /// The whole keys, if the index has only a part of them.
@@ -49,11 +51,20 @@ impl IndexBuilder {
     pub(super) fn new(table: &LookupTable, matched_keys: usize) -> Self {
         let other_keys = table.list_keys().into_iter().skip(matched_keys);
         let other_keys = other_keys.filter_map(|key| table.find_column(key)).collect();
-        Self { index: Index::new(), row_count: 0, matched_keys, other_keys, seen: HashSet::new() }
+        let appended_keys = table.has_only_key.then_some(table.columns.len());
+        Self {
+            index: Index::new(),
+            row_count: 0,
+            matched_keys,
+            appended_keys,
+            other_keys,
+            seen: HashSet::new(),
+        }
     }
 
-    /// Adds a row: the matched columns of its key, and then the table's `columns`.
+    /// Adds a row: the matched columns of its key, and then the columns that the table declares.
     pub(super) fn add(&mut self, mut row: Vec<Value>) -> Result<(), DuplicateKey> {
+        row.extend_from_within(..self.appended_keys.unwrap_or(0));
         let mut key: Vec<Value> =
             row.drain(..self.matched_keys).map(|value| value.to_match_key().into_owned()).collect();
         if !key[0].is_null() {
@@ -77,7 +88,7 @@ impl IndexBuilder {
             *rows = row;
         } else if is_partial {
             rows.append(&mut row);
-        } else {
+        } else if self.appended_keys.is_none() {
             return Err(DuplicateKey);
         }
         Ok(())

@@ -146,7 +146,9 @@ impl Job {
                 ("project", projections.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
             Operator::Join(join) => {
-                let columns = describe_columns(&join.list_outputs());
+                let outputs = join.list_outputs();
+                let columns =
+                    if outputs.is_empty() { "the keys".to_owned() } else { describe_columns(&outputs) };
                 let path = join.table.path.display();
                 let unmatched =
                     if join.missing == Missing::Drop { "; rows without a match are dropped" } else { "" };
@@ -205,6 +207,7 @@ pub(super) fn describe_window(aggregate: &Aggregate, writes_final_rows: bool) ->
         Window::Session { session_gap_ms } => format!("sessions with a gap of {}", time(session_gap_ms)),
         Window::Calendar { unit, size, every, offset_ms } => {
             let length = |count: i64| match unit {
+                CalendarUnit::Hour => format!("{count} h"),
                 CalendarUnit::Day => format!("{count} d"),
                 CalendarUnit::Month if count == 1 => "1 month".to_owned(),
                 CalendarUnit::Month => format!("{count} months"),

@@ -260,7 +260,7 @@ fn stateful_settings_are_validated() {
         ("deduplicate.keys = ['seq']", "deduplicate.within: missing"),
         ("deduplicate = { keys = [], within = '1h' }", "deduplicate.keys: must list at least one"),
         ("deduplicate = { keys = ['x'], within = '1h' }", "deduplicate.keys[0]: unknown column `x`"),
-        ("window = { size = '1h', zone = 'Europe/Berlin' }", "window.zone: needs windows of whole days"),
+        ("window = { size = '90m', zone = 'Europe/Berlin' }", "window.zone: needs windows of whole hours"),
         ("window = { size = '1d', zone = 'Europe/Atlantis' }", "window.zone: "),
         ("window = { size = '0 months' }", "window.size: "),
         ("window = { size = '1 month', every = '2 months' }", "window.every: "),

@@ -79,6 +79,9 @@ impl<'a> Binder<'a> {
     pub(super) fn bind(mut self, expr: &Expr) -> Result<Scalar, JobError> {
         self.depth += 1;
         self.check_depth(0)?;
+        if let Some(test) = self.try_bind_row_test(expr)? {
+            return Ok(test);
+        }
 
         match expr {
             Expr::Nested(inner) => self.bind(inner),
@@ -113,7 +116,11 @@ impl<'a> Binder<'a> {
             }
             Expr::Function(function) => self.bind_function(function),
             Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. } => {
-                Err(unsupported(expr, format!("a subquery is supported only in FROM; {STREAM_JOIN_HINT}")))
+                let reason = format!(
+                    "a subquery is supported only in FROM; test for a key of a lookup table with JOIN, or with LEFT \
+                     JOIN … WHERE key IS NULL; {STREAM_JOIN_HINT}"
+                );
+                Err(unsupported(expr, reason))
             }
             _ => self.bind_test(expr),
         }

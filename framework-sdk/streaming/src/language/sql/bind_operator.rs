@@ -10,7 +10,7 @@ use crate::language::job::JobError;
 use crate::language::value::{self, Type};
 
 /// A job file expression has at most this many bytes, and so no more nodes.
-const MAX_EXPANDED_NODES: usize = 4096;
+pub(super) const MAX_EXPANDED_NODES: usize = 4096;
 
 impl Binder<'_> {
     pub(super) fn bind_prefix(self, operator: &UnaryOperator, operand: &Expr) -> Result<Scalar, JobError> {

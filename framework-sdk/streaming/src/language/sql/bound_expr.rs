@@ -118,6 +118,10 @@ impl Scalar {
         Self::new(Node::Function(function.to_owned()), arguments)
     }
 
+    pub(super) fn cast(self, to: value::Type) -> Self {
+        Self::new(Node::Cast { to: to.into(), is_32_bit: false, is_local: false }, vec![self])
+    }
+
     pub(super) fn negate_if(self, negated: bool) -> Self {
         if negated { Self::new(Node::Not, vec![self]) } else { self }
     }

@@ -1,15 +1,16 @@
 //! The `FROM` clause: the stream, subqueries, lookup joins, arrays, and user-defined functions as table functions.
 
 use sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, Join, JoinOperator, TableAlias, TableFactor, TableFunctionArgs,
-    TableWithJoins,
+    Expr, FunctionArg, FunctionArgExpr, Join, JoinConstraint, JoinOperator, TableAlias, TableFactor,
+    TableFunctionArgs, TableWithJoins,
 };
 use toml::Table;
 
 use super::bind::{normalize, normalize_object};
+use super::idioms::values::VALUES_HINT;
 use super::literal::{read_cast_target, read_type};
 use super::lookup::LookupJoin;
-use super::query::Planner;
+use super::query::{NamedQuery, Planner};
 use super::relation::{Field, Item, Relation};
 use super::unnest::{TableCall, is_outer_join};
 use super::{build_table, invalid, reject_clauses, unsupported};
@@ -26,11 +27,14 @@ impl<'a> Planner<'a> {
             [first, others @ ..] => {
                 let mut relation = self.plan_joins(first)?;
                 for table in others {
-                    let Some(call) = TableCall::read(&table.relation) else {
+                    if let Some(call) = TableCall::read(&table.relation) {
+                        relation.join_unnest(&call, false)?;
+                    } else if let Some(list) = self.find_values(&table.relation, &relation)? {
+                        list.join(&mut relation, &JoinOperator::CrossJoin(JoinConstraint::None))?;
+                    } else {
                         let reason = format!("use JOIN … ON; {STREAM_JOIN_HINT}");
                         return Err(unsupported(format!("FROM …, {table}"), reason));
-                    };
-                    relation.join_unnest(&call, false)?;
+                    }
                     table.joins.iter().try_for_each(|join| self.plan_join(&mut relation, join))?;
                 }
                 Ok(relation)
@@ -71,8 +75,10 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_named_table(&self, name: &str) -> Result<Relation, JobError> {
-        if let Some(relation) = self.find_named_query(name) {
-            return relation.clone();
+        match self.find_named_query(name) {
+            Some(NamedQuery::Stream(relation)) => return (**relation).clone(),
+            Some(NamedQuery::Values(_)) => return Err(unsupported(format!("FROM {name}"), VALUES_HINT)),
+            None => {}
         }
         if self.inputs.tables.iter().any(|table| table.name == name) {
             return Err(unsupported(
@@ -174,6 +180,9 @@ impl<'a> Planner<'a> {
         if let Some(call) = TableCall::read(&join.relation) {
             return relation.join_unnest(&call, is_outer_join(join)?);
         }
+        if let Some(list) = self.find_values(&join.relation, relation)? {
+            return list.join(relation, &join.join_operator);
+        }
 
         let (lookup, table) = self.find_lookup_table(&join.relation)?;
         let part = format!("JOIN {}", lookup.name);
@@ -191,7 +200,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {
+pub(super) fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {
     match table {
         // Hints have no effect on the result.
         TableFactor::Table {
@@ -212,7 +221,7 @@ fn reject_table_clauses(table: &TableFactor) -> Result<(), JobError> {
             ("JSON path", json_path.is_some()),
             ("TABLESAMPLE", sample.is_some()),
         ]),
-        // A subquery must be the first table, where `LATERAL` has no effect.
+        // `LATERAL` has no effect on the first table, and a `VALUES` list can always read the columns before it.
         TableFactor::Derived { sample, lateral: _, subquery: _, alias: _ } => {
             reject_clauses(&[("TABLESAMPLE", sample.is_some())])
         }

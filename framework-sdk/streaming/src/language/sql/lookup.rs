@@ -10,6 +10,7 @@ use super::bound_expr::{Node, Scalar};
 use super::relation::{Field, Relation, make_unique};
 use super::{build_table, unsupported};
 use crate::language::job::{JobError, LookupTable};
+use crate::language::value::Column;
 
 pub(super) struct LookupJoin<'a> {
     pub(super) table: &'a LookupTable,
@@ -30,8 +31,9 @@ impl LookupJoin<'_> {
         // The condition sees the table's columns, but in a record they follow the keys that are computed for it.
         let width = relation.columns.len();
         relation.columns.extend(self.table.list_columns(&prefix));
-        let mut conditions = self.bind_constraint(relation, constraint, first)?;
-        let appended = relation.columns.split_off(width);
+        let inner_key = if self.is_inner { self.table.list_keys() } else { Vec::new() };
+        let mut conditions = bind_constraint(relation, constraint, first, &inner_key)?;
+        let mut appended = relation.columns.split_off(width);
 
         let mut on: Vec<Value> = Vec::new();
         for (key, value) in self.take_key_values(relation, &mut conditions, &keys, first)? {
@@ -54,21 +56,33 @@ impl LookupJoin<'_> {
             operator.insert("when".to_owned(), condition.render_predicate(&relation.fields)?.into());
         }
         if !prefix.is_empty() {
-            operator.insert("prefix".to_owned(), prefix.into());
+            operator.insert("prefix".to_owned(), prefix.as_str().into());
         }
         relation.push_operator(operator)?;
-        relation.columns.extend(appended);
 
-        if !self.is_inner {
-            for key in unlisted {
-                relation.fields[key].column = None;
+        for key in unlisted.into_iter().filter(|_| !self.is_inner) {
+            let name = self.appends_key().then(|| format!("{prefix}{}", relation.fields[key].name));
+            if let Some(name) = name.clone() {
+                appended.push(Column { name, kind: relation.infer_type(&Node::Field(key).into())? });
             }
+            relation.fields[key].column = name;
         }
+        relation.columns.extend(appended);
         Ok(())
+    }
+
+    fn appends_key(&self) -> bool {
+        self.table.has_only_key && !self.is_inner
     }
 
     /// Returns what sets the table's columns apart from the stream's: nothing, unless they share a name.
     fn choose_prefix(&self, relation: &Relation) -> String {
+        // The stream has a column with the name of the key, or may get one from `provide_value`.
+        if self.appends_key() {
+            let is_taken = |prefix: &str| relation.columns.iter().any(|own| own.name.starts_with(prefix));
+            return make_unique(&format!("{}_", self.alias), is_taken);
+        }
+
         let is_taken =
             |prefix: &str| self.table.list_columns(prefix).iter().any(|own| relation.has_column(&own.name));
         if is_taken("") { make_unique(&format!("{}_", self.alias), is_taken) } else { String::new() }
@@ -89,54 +103,6 @@ impl LookupJoin<'_> {
             fields.push(Field { column: Some(appended.name), ..Field::new(Some(self.alias), &column.name) });
         }
         keys.iter().filter_map(|key| fields.iter().rposition(|field| field.name == *key)).collect()
-    }
-
-    /// Returns the conditions that a match satisfies. The fields from `first` on are those of the table.
-    fn bind_constraint(
-        &self,
-        relation: &mut Relation,
-        constraint: &JoinConstraint,
-        first: usize,
-    ) -> Result<Vec<Scalar>, JobError> {
-        let (stream, table) = relation.fields.split_at(first);
-        let shared: Vec<String> = match constraint {
-            JoinConstraint::On(expr) => return Ok(Binder::new(relation, &[]).bind(expr)?.list_conjuncts()),
-            JoinConstraint::Using(names) => names.iter().map(normalize_object).collect::<Result<_, _>>()?,
-            JoinConstraint::Natural => {
-                let names = table.iter().map(|field| field.name.clone());
-                names.filter(|name| stream.iter().any(|field| field.name == *name)).collect()
-            }
-            JoinConstraint::None => Vec::new(),
-        };
-        shared.iter().map(|name| self.bind_shared_column(relation, name, first)).collect()
-    }
-
-    /// Returns the equality for a column of `USING`, and makes one column of its two sides.
-    fn bind_shared_column(
-        &self,
-        relation: &mut Relation,
-        name: &str,
-        first: usize,
-    ) -> Result<Scalar, JobError> {
-        let stream = &relation.fields[..first];
-        let own = (first..relation.fields.len()).find(|index| relation.fields[*index].name == name);
-        let is_in_stream = stream.iter().any(|field| field.name == name);
-        let Some(own) = (if is_in_stream { own } else { None }) else {
-            return Err(unsupported(
-                format!("USING ({name})"),
-                "both the stream and the table must have this column",
-            ));
-        };
-
-        // As in release 0.1.0, `*` has a sole key at the position of the table whose name sorts first.
-        let can_move = self.is_inner && self.table.list_keys() == [name];
-        let yields = |field: &Field| {
-            can_move && field.name == name && !field.is_hidden && field.table > relation.fields[own].table
-        };
-        let hidden = stream.iter().position(yields).unwrap_or(own);
-        relation.fields[hidden].is_hidden = true;
-        relation.fields[own].needs_table = true;
-        compare(Node::Field(relation.resolve(None, name)?).into(), "==", Node::Field(own).into())
     }
 
     /// Removes the equalities with the first of `keys` from `conditions`. Returns each such key with its value.
@@ -197,6 +163,55 @@ impl LookupJoin<'_> {
         relation.push_map(&name, value)?;
         Ok(Field::new(None, &name))
     }
+}
+
+/// Returns the conditions that a match satisfies. The fields from `first` on are those of the table.
+/// `inner_key` is the key of a lookup table in an inner join, and otherwise empty.
+pub(super) fn bind_constraint(
+    relation: &mut Relation,
+    constraint: &JoinConstraint,
+    first: usize,
+    inner_key: &[&str],
+) -> Result<Vec<Scalar>, JobError> {
+    let (stream, table) = relation.fields.split_at(first);
+    let shared: Vec<String> = match constraint {
+        JoinConstraint::On(expr) => return Ok(Binder::new(relation, &[]).bind(expr)?.list_conjuncts()),
+        JoinConstraint::Using(names) => names.iter().map(normalize_object).collect::<Result<_, _>>()?,
+        JoinConstraint::Natural => {
+            let names = table.iter().map(|field| field.name.clone());
+            names.filter(|name| stream.iter().any(|field| field.name == *name)).collect()
+        }
+        JoinConstraint::None => Vec::new(),
+    };
+    shared.iter().map(|name| bind_shared_column(relation, name, first, inner_key)).collect()
+}
+
+/// Returns the equality for a column of `USING`, and makes one column of its two sides.
+fn bind_shared_column(
+    relation: &mut Relation,
+    name: &str,
+    first: usize,
+    inner_key: &[&str],
+) -> Result<Scalar, JobError> {
+    let stream = &relation.fields[..first];
+    let own = (first..relation.fields.len()).find(|index| relation.fields[*index].name == name);
+    let is_in_stream = stream.iter().any(|field| field.name == name);
+    let Some(own) = (if is_in_stream { own } else { None }) else {
+        return Err(unsupported(
+            format!("USING ({name})"),
+            "both the stream and the table must have this column",
+        ));
+    };
+
+    // As in release 0.1.0, `*` has a sole key at the position of the table whose name sorts first.
+    let can_move = inner_key == [name];
+    let yields = |field: &Field| {
+        can_move && field.name == name && !field.is_hidden && field.table > relation.fields[own].table
+    };
+    let hidden = stream.iter().position(yields).unwrap_or(own);
+    relation.fields[hidden].is_hidden = true;
+    relation.fields[own].needs_table = true;
+    compare(Node::Field(relation.resolve(None, name)?).into(), "==", Node::Field(own).into())
 }
 
 /// Returns the value that `condition` equates with the field `key`, unless it reads a field from `first` on.

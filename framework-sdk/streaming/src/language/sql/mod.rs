@@ -22,6 +22,7 @@
 //! sql_type.rs    local times and arrays, which a job has no types for
 //! unnest.rs      functions that return a row for each element of an array
 //! bound_expr.rs  Scalar → job file expression
+//! idioms/        DISTINCT ON with ORDER BY, VALUES, and comparisons of rows
 //! literal.rs     numbers, timestamps, intervals and type names
 //! ```
 //!
@@ -33,6 +34,7 @@ mod bind_operator;
 mod bound_expr;
 mod from;
 mod grouping;
+mod idioms;
 mod literal;
 mod lookup;
 mod names;

@@ -21,8 +21,8 @@ pub(super) struct RowRange {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct SortKey {
     pub(super) value: Scalar,
-    descending: bool,
-    nulls_first: bool,
+    pub(super) descending: bool,
+    pub(super) nulls_first: bool,
 }
 
 /// The bound `ORDER BY`, `LIMIT` and `OFFSET` of a query. The default keeps all rows in their order.

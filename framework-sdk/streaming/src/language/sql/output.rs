@@ -108,7 +108,7 @@ impl Output {
     /// Returns the error for a clause that cannot follow.
     pub(super) fn reject(&self, part: &str) -> JobError {
         let inner = match &self.aggregation {
-            Some(Aggregation { ranking: Some(_), .. }) => "row_number()",
+            Some(Aggregation { ranking: Some(_), .. }) => "row_number() or DISTINCT ON",
             Some(_) => "GROUP BY",
             None => "LIMIT",
         };

@@ -13,6 +13,8 @@ use toml::Table;
 use super::bind::{Binder, normalize, normalize_object};
 use super::bound_expr::{Node, Scalar};
 use super::from::{STREAM, apply_alias};
+use super::idioms::distinct_on;
+use super::idioms::values::{VALUES_HINT, ValuesList, read_values};
 use super::order::{Ordering, RowRange};
 use super::output::Output;
 use super::relation::{Deduplication, Item, Relation};
@@ -31,7 +33,12 @@ pub(super) struct Planner<'a> {
     pub(super) inputs: &'a Inputs,
     pub(super) options: Options<'a>,
     /// The `WITH` queries in scope, innermost last. One that cannot be translated is an error only if it is used.
-    named_queries: Vec<(String, Result<Relation, JobError>)>,
+    named_queries: Vec<(String, NamedQuery)>,
+}
+
+pub(super) enum NamedQuery {
+    Stream(Box<Result<Relation, JobError>>),
+    Values(Result<ValuesList, JobError>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,6 +51,8 @@ enum Level {
 #[derive(Clone, Copy, Default)]
 struct Trailer<'q> {
     order_by: Option<&'q OrderBy>,
+    /// The innermost `ORDER BY`, by which `DISTINCT ON` chooses its rows.
+    first_order_by: Option<&'q OrderBy>,
     range: RowRange,
 }
 
@@ -66,7 +75,8 @@ impl<'q> Trailer<'q> {
         } else {
             self.order_by.or(outer.order_by)
         };
-        Ok(Self { order_by, range: self.range.then(outer.range) })
+        let first_order_by = self.first_order_by.or(outer.first_order_by);
+        Ok(Self { order_by, first_order_by, range: self.range.then(outer.range) })
     }
 }
 
@@ -92,8 +102,8 @@ impl<'a> Planner<'a> {
         relation
     }
 
-    pub(super) fn find_named_query(&self, name: &str) -> Option<&Result<Relation, JobError>> {
-        self.named_queries.iter().rfind(|(known, _)| known == name).map(|(_, relation)| relation)
+    pub(super) fn find_named_query(&self, name: &str) -> Option<&NamedQuery> {
+        self.named_queries.iter().rfind(|(known, _)| known == name).map(|(_, query)| query)
     }
 
     /// `outer` is what follows a query in parentheses.
@@ -118,8 +128,10 @@ impl<'a> Planner<'a> {
             ("|>", !pipe_operators.is_empty()),
         ])?;
         let range = RowRange::read(limit_clause.as_ref(), fetch.as_ref())?;
-        let trailer = Trailer { order_by: order_by.as_ref(), range }.then(outer, level)?;
-        if trailer.sorts(level) && !self.inputs.source.finite {
+        let order_by = order_by.as_ref();
+        let trailer = Trailer { order_by, first_order_by: order_by, range }.then(outer, level)?;
+        let only_chooses_rows = trailer.range.keeps_all() && distinct_on::is_in(body);
+        if trailer.sorts(level) && !self.inputs.source.finite && !only_chooses_rows {
             let (clause, verb) = match range {
                 _ if order_by.is_some() => ("ORDER BY", "sorted"),
                 _ if fetch.is_some() => ("FETCH", "limited"),
@@ -136,6 +148,7 @@ impl<'a> Planner<'a> {
             SetExpr::Select(select) => self.plan_select(select, level, trailer),
             SetExpr::Query(inner) => self.plan_query(inner, level, trailer),
             SetExpr::SetOperation { op, .. } => Err(unsupported(op, "a job has only one source")),
+            SetExpr::Values(_) => Err(unsupported("VALUES", VALUES_HINT)),
             other => Err(unsupported(other, "expected SELECT … FROM source")),
         }
     }
@@ -155,8 +168,16 @@ impl<'a> Planner<'a> {
             if self.named_queries[first..].iter().any(|(known, _)| *known == name) {
                 return Err(unsupported(format!("WITH {name}"), "this name is defined twice"));
             }
-            let relation = self.plan_subquery(query).and_then(|relation| apply_alias(relation, Some(alias)));
-            self.named_queries.push((name, relation));
+            let named = if let Some(values) = read_values(query) {
+                let mut scope = Relation::default();
+                scope.has_zone = self.options.has_zone;
+                NamedQuery::Values(ValuesList::bind(values, &scope).and_then(|list| list.rename(Some(alias))))
+            } else {
+                let relation =
+                    self.plan_subquery(query).and_then(|relation| apply_alias(relation, Some(alias)));
+                NamedQuery::Stream(Box::new(relation))
+            };
+            self.named_queries.push((name, named));
         }
         Ok(())
     }
@@ -198,11 +219,13 @@ impl<'a> Planner<'a> {
             }
 
             let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
-            let ranked = RankedSelect { number, items, qualify, ordering };
-            return match relation.output.take() {
-                Some(output) => ranked.plan_groups(relation, output),
-                None => ranked.plan_records(relation, &self.inputs.source),
-            };
+            return self.plan_ranked(RankedSelect { number, items, qualify, ordering }, relation);
+        }
+        if let (Some(Distinct::On(keys)), Some(choice)) = (&select.distinct, trailer.first_order_by)
+            && let Some(number) = distinct_on::bind_ranking(keys, choice, &items, &relation, is_finite)?
+        {
+            let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
+            return self.plan_ranked(distinct_on::select_first(number, items, ordering), relation);
         }
 
         if relation.output.is_some() || trailer.sorts(level) {
@@ -218,6 +241,13 @@ impl<'a> Planner<'a> {
         }
         relation.distinct = distinct.or(relation.distinct);
         Ok(relation)
+    }
+
+    fn plan_ranked(&self, ranked: RankedSelect, mut relation: Relation) -> Result<Relation, JobError> {
+        match relation.output.take() {
+            Some(output) => ranked.plan_groups(relation, output),
+            None => ranked.plan_records(relation, &self.inputs.source),
+        }
     }
 
     /// Plans a `SELECT` without aggregation that sorts or limits its rows, or follows an aggregation or a sort.
@@ -253,7 +283,7 @@ impl<'a> Planner<'a> {
         let mut names = ordering.keys.iter().map(|key| &items[position_of(&key.value)].name);
         if distinct.as_ref().is_some_and(|distinct| names.any(|name| !distinct.keys.contains(name))) {
             let reason = "after DISTINCT, only its keys can be sorted by; to choose one record of each key, use \
-                          QUALIFY row_number() OVER (PARTITION BY key ORDER BY …) = 1";
+                          DISTINCT ON (key) with ORDER BY, and without within(…)";
             return Err(unsupported("ORDER BY", reason));
         }
 
@@ -300,8 +330,8 @@ impl<'a> Planner<'a> {
         }
 
         if within.is_none() && !self.inputs.source.finite {
-            let reason =
-                "an unbounded stream requires a time limit: DISTINCT ON (key, within(INTERVAL '1 hour'))";
+            let reason = "an unbounded stream requires a time limit: DISTINCT ON (key, within(INTERVAL '1 hour')); \
+                          for the latest record of each key, add ORDER BY key, time DESC instead";
             return Err(unsupported("DISTINCT", reason));
         }
 

@@ -19,7 +19,7 @@ const NAME: &str = "row_number";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Direction {
     pub(super) descending: bool,
-    nulls_first: bool,
+    pub(super) nulls_first: bool,
 }
 
 /// A bound call of `row_number`.

@@ -74,6 +74,6 @@ impl Relation {
                 vec![element, Node::Text("{}".to_owned()).into()],
             );
         }
-        Scalar::new(Node::Cast { to: kind.into(), is_32_bit: false, is_local: false }, vec![element])
+        element.cast(kind)
     }
 }

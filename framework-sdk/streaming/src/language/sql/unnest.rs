@@ -219,7 +219,7 @@ impl Relation {
     }
 
     /// Returns the job columns of the element and of its position.
-    fn push_unnest(
+    pub(super) fn push_unnest(
         &mut self,
         array: &Scalar,
         kind: Option<Type>,

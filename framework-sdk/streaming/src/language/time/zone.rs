@@ -67,6 +67,18 @@ impl Zone {
         let instant = self.rules.to_ambiguous_timestamp(Offset::UTC.to_datetime(local)).compatible();
         local_ms.saturating_add((instant.unwrap_or(local).as_second() - local.as_second()) * 1000)
     }
+
+    /// Returns the first instant at which the clock shows `local_ms` or a later time. Unlike [`Self::to_utc_ms`], it is
+    /// monotonic.
+    pub(crate) fn find_first_instant(&self, local_ms: i64) -> i64 {
+        let utc_ms = self.to_utc_ms(local_ms);
+        if self.to_local_ms(utc_ms) == local_ms {
+            return utc_ms;
+        }
+
+        let change = self.rules.preceding(clamp_to_second(utc_ms.saturating_add(1000))).next();
+        change.map_or(utc_ms, |change| change.timestamp().as_millisecond())
+    }
 }
 
 fn clamp_to_second(ms: i64) -> Timestamp {

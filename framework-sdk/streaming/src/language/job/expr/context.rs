@@ -94,7 +94,7 @@ impl Context {
             }
         }
 
-        if aggregate.window.has_whole_days() {
+        if aggregate.zone.is_some() || aggregate.window.has_whole_days() {
             let clock = Clock::Own(aggregate.zone.clone().unwrap_or_else(Zone::utc));
             for bound in ["window_start", "window_end"] {
                 facts.insert(bound.to_owned(), ColumnFacts { clock: clock.clone(), is_extracted: false });

@@ -97,7 +97,8 @@ pub(crate) fn reread_expressions(job: &Job, rules: Rules) -> Option<Job> {
         match (operator, reread) {
             // The table's path may have been resolved.
             (Operator::Join(join), Operator::Join(reread)) => {
-                **join = join::Join { table: join.table.clone(), ..*reread };
+                let table = LookupTable { columns: reread.table.columns.clone(), ..join.table.clone() };
+                **join = join::Join { table, ..*reread };
             }
             (operator, reread) => *operator = reread,
         }

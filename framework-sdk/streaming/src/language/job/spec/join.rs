@@ -46,7 +46,8 @@ pub(crate) const TABLE_KEYS: KeyGroup = KeyGroup {
             "How long a changed file must rest [before it is used](../streaming/jobs.md#lookup-joins); up \
              to {max}. `\"0s\"` turns these checks off",
         ),
-        Key::tables("columns", MAX_COLUMNS).default_note("required").about("1 to {max} columns to append"),
+        Key::tables("columns", MAX_COLUMNS)
+            .about("Up to {max} columns to append; without any, the table is a set of keys"),
         Key::text("columns[].name").required().about("Column name"),
         Key::text("columns[].type").default_note("`\"text\"`").about("A [column type](types.md)"),
         Key::boolean("columns[].optional").about("The file may lack the column"),
@@ -75,6 +76,8 @@ pub struct LookupTable {
     pub optional_columns: BTreeSet<String>,
     /// How long the file must be unchanged before it counts as complete. Zero accepts it at once.
     pub settle_time: Duration,
+    /// Whether the table declares no `columns`. In a join that keeps unmatched records, `columns` is then its key.
+    pub has_only_key: bool,
 }
 
 /// A lookup join: appends the columns of each table row whose key equals the values of stream columns.
@@ -95,6 +98,15 @@ pub struct Join {
 impl LookupTable {
     pub(crate) fn list_keys(&self) -> Vec<&str> {
         std::iter::once(&self.key).chain(&self.further_keys).map(String::as_str).collect()
+    }
+
+    /// Returns the first columns of the key, with the types of the stream columns that are matched with them.
+    pub(crate) fn type_keys(&self, kinds: impl Iterator<Item = Type>) -> Vec<Column> {
+        self.list_keys()
+            .into_iter()
+            .zip(kinds)
+            .map(|(key, kind)| Column { name: key.to_owned(), kind })
+            .collect()
     }
 
     pub(crate) fn find_column(&self, name: &str) -> Option<usize> {
@@ -163,9 +175,6 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
         column
     });
 
-    if columns.is_empty() {
-        section.report("columns", "must list at least one column");
-    }
     let mut names = BTreeSet::new();
     for column in columns.iter().filter(|column| !names.insert(&column.name)) {
         section.report("columns", format!("column `{}` is declared twice", column.name));
@@ -176,6 +185,7 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
         path,
         key: keys.first().cloned().unwrap_or_default(),
         further_keys: keys.into_iter().skip(1).collect(),
+        has_only_key: columns.is_empty(),
         columns,
         null_values,
         dialect,
@@ -201,10 +211,15 @@ pub(crate) fn read_join(
     let condition = section.optional_text("when");
     let prefix = section.optional_text("prefix").unwrap_or_default();
     let missing = section.choice("missing", &ON_MISSING);
-    let table = table?.clone();
+    let mut table = table?.clone();
 
     let on = on.unwrap_or_else(|| table.list_keys().into_iter().map(str::to_owned).collect());
-    let mut matched = find_matched_columns(section, &on, columns, &table)?.into_iter();
+    let matched = find_matched_columns(section, &on, columns, &table)?;
+    // Nothing else would tell the records with a match from the others.
+    if table.has_only_key && missing == Missing::Null {
+        table.columns = table.type_keys(matched.iter().map(|column| column.kind));
+    }
+    let mut matched = matched.into_iter();
     let on = matched.next()?;
 
     let appended = table.list_columns(&prefix);

@@ -8,7 +8,7 @@ use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 use crate::language::job::parse::read_zone;
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::DAY;
-use crate::language::time::Zone;
+use crate::language::time::{HOUR_MS, Zone};
 
 pub(super) const MIN_WINDOW: Duration = Duration::from_millis(1);
 pub(super) const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
@@ -37,7 +37,7 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
              months",
         ),
         Key::new("zone", ValueType::Syntax("zone"))
-            .about("Time zone of windows of whole days, weeks or months"),
+            .about("Time zone of windows of whole hours, days, weeks or months"),
         Key::duration("session_gap", MIN_WINDOW, MAX_WINDOW).about("Inactivity that ends a session"),
         Key::choice("kind", &[TUMBLING, HOPPING, SESSION])
             .default_note("inferred")
@@ -69,7 +69,7 @@ impl Window {
             Self::Tumbling { size_ms: every_ms, .. } | Self::Hopping { every_ms, .. } => {
                 every_ms % millis(DAY) == 0
             }
-            Self::Calendar { .. } => true,
+            Self::Calendar { unit, every, .. } => unit != CalendarUnit::Hour || every % 24 == 0,
             Self::Session { .. } | Self::Running { .. } => false,
         }
     }
@@ -93,6 +93,7 @@ impl Window {
 pub enum CalendarUnit {
     Day,
     Month,
+    Hour,
 }
 
 /// Reads a window and its time zone. The keys determine the window type; `kind` is optional and must agree with them.
@@ -129,7 +130,11 @@ pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone
     let size_ms = millis(size);
     let every_ms = millis(every);
     let day_ms = millis(DAY);
-    if zone.is_none() && size_ms % day_ms == 0 && every_ms % day_ms == 0 {
+    let has_whole_days = size_ms % day_ms == 0 && every_ms % day_ms == 0;
+    if !has_whole_days {
+        // Such windows follow UTC unless they name another zone, so a job that names UTC keeps its state.
+        zone = zone.filter(|zone| !zone.is_utc());
+    } else if zone.is_none() {
         zone = default_zone;
         if zone.is_some() && has_offset && every_ms > day_ms {
             let message = "missing: in a zone, weeks start on Monday instead of Thursday; name the zone of these \
@@ -139,18 +144,15 @@ pub(super) fn read_window(section: &mut Section<'_>, declared_zone: Option<&Zone
     }
 
     let window = if zone.is_some() {
-        if size_ms % day_ms != 0 || every_ms % day_ms != 0 {
+        let (unit, unit_ms) =
+            if has_whole_days { (CalendarUnit::Day, day_ms) } else { (CalendarUnit::Hour, HOUR_MS) };
+        if size_ms % unit_ms != 0 || every_ms % unit_ms != 0 {
             section.report(
                 "zone",
-                "needs windows of whole days, weeks or months; shift shorter ones with `offset`",
+                "needs windows of whole hours, days, weeks or months; shift others with `offset`",
             );
         }
-        Window::Calendar {
-            unit: CalendarUnit::Day,
-            size: size_ms / day_ms,
-            every: every_ms / day_ms,
-            offset_ms,
-        }
+        Window::Calendar { unit, size: size_ms / unit_ms, every: every_ms / unit_ms, offset_ms }
     } else if is_hopping {
         Window::Hopping { size_ms, every_ms, offset_ms }
     } else {

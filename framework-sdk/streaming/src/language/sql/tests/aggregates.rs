@@ -127,7 +127,10 @@ fn what_cannot_be_computed_is_an_error() {
             "SELECT * FROM (SELECT * FROM source ORDER BY fare) t LIMIT 5",
             "put ORDER BY in the query with LIMIT",
         ),
-        ("SELECT DISTINCT ON (carrier) * FROM source ORDER BY carrier, fare", "QUALIFY row_number()"),
+        (
+            "SELECT DISTINCT ON (late, within(INTERVAL '1 hour')) * FROM source ORDER BY fare",
+            "without within",
+        ),
         ("SELECT DISTINCT carrier FROM source ORDER BY fare", "only its keys"),
         ("SELECT * FROM source LIMIT -1", "a whole number of rows"),
         ("SELECT * FROM source ORDER BY fare FETCH FIRST 1 ROW WITH TIES", "WITH TIES"),

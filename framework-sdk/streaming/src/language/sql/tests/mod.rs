@@ -2,6 +2,7 @@
 
 mod aggregates;
 mod clauses;
+mod idioms;
 mod lookups;
 mod ranking;
 mod released;

@@ -4,8 +4,11 @@ use toml::Table;
 
 use crate::language::job::expr::{Operator, quote_name};
 use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkCapability, Window};
+use crate::language::time::HOUR_MS;
 
 const WEEK_MS: i64 = 7 * 86_400_000;
+/// January 1 and July 1, 2025, at which a zone has its offsets of winter and summer.
+const SEASONS_MS: [i64; 2] = [1_735_689_600_000, 1_751_328_000_000];
 
 /// Returns whether an expression has `name` as a whole word.
 fn mentions(expression: &str, name: &str) -> bool {
@@ -25,6 +28,7 @@ impl Job {
             self.check_stale_rows(),
             self.check_weeks(),
             self.check_days(),
+            self.check_hours(),
         ]
         .into_iter()
         .flatten()
@@ -112,6 +116,34 @@ impl Job {
             format!(
                 "window: these are days in UTC, although the source is in {zone}; choose with `zone = \"{zone}\"` or \
                  `zone = \"UTC\"` at the top of the job file"
+            )
+        })
+    }
+
+    /// Returns the warning for windows of hours that would start at other times if they named the job's zone.
+    fn check_hours(&self) -> Option<String> {
+        let zone = self.zone.as_ref()?;
+        let window = self.aggregate.as_ref().map(|all| all.window).filter(|all| !all.has_whole_days())?;
+        let (Window::Tumbling { size_ms: size_ms @ every_ms, offset_ms }
+        | Window::Hopping { size_ms, every_ms, offset_ms }) = window
+        else {
+            return None;
+        };
+
+        // An offset may make up for that of the zone, but not for a change of its clocks.
+        let [january, july] = SEASONS_MS.map(|at| zone.offset_ms(at).rem_euclid(every_ms));
+        let is_aligned = january == july && (january == 0 || offset_ms != 0);
+        if is_aligned || size_ms % HOUR_MS != 0 || every_ms % HOUR_MS != 0 {
+            return None;
+        }
+
+        let file: Table = toml::from_str(self.as_toml()).ok()?;
+        let name = zone.name();
+        let first = if self.declares_zone { "" } else { "set `zone` at the top of the job file, and " };
+        file.get("window")?.get("zone").is_none().then(|| {
+            format!(
+                "window: these hours are counted in UTC, not on the clocks of {name}; {first}choose '{name}' or \
+                 'UTC' in `window.zone`, or as the last argument of date_bin or hop"
             )
         })
     }
