@@ -6,14 +6,16 @@
 use sqlparser::ast::{JoinOperator, Query, SetExpr, TableAlias, TableFactor, Values};
 
 use crate::language::job::JobError;
+use crate::language::job::expr::Context;
+use crate::language::job::expr::parser::parse_term;
 use crate::language::sql::bind::{Binder, normalize, normalize_object};
-use crate::language::sql::bound_expr::{CONSTANTS, Node, Scalar};
+use crate::language::sql::bound_expr::{CONSTANTS, Node, Precedence, Scalar};
 use crate::language::sql::from::reject_table_clauses;
 use crate::language::sql::lookup::bind_constraint;
 use crate::language::sql::query::{NamedQuery, Planner};
 use crate::language::sql::relation::{Field, Relation, make_unique};
 use crate::language::sql::{reject_clauses, unsupported};
-use crate::language::value::{Column, Type};
+use crate::language::value::{Column, Type, Value};
 
 pub(in crate::language::sql) const VALUES_HINT: &str =
     "select FROM source, and JOIN (VALUES …) AS t(column, …), or the name of WITH t(column, …) AS (VALUES …)";
@@ -174,7 +176,8 @@ impl ValuesList {
             return self.columns[column].1[row].clone();
         }
         let operands = value.operands.iter().map(|operand| self.substitute(operand, first, row));
-        Scalar::new(value.node.clone(), operands.collect())
+        let result = Scalar::new(value.node.clone(), operands.collect());
+        if result == *value { result } else { decide_test(&result).unwrap_or(result) }
     }
 
     /// Replaces the last field, which lists the matches, by a record for each with the fields from `first` on.
@@ -205,6 +208,37 @@ impl ValuesList {
 
         relation.fields.truncate(number);
         Ok(())
+    }
+}
+
+/// Returns the result of a test that has only literals. A job would take such a test for a mistake of its author.
+fn decide_test(test: &Scalar) -> Option<Scalar> {
+    // What a time means may depend on the job's zone, which is not known yet.
+    let mut is_undecided = |node: &Node| match node {
+        Node::Cast { to, .. } => to.kind.is_time_or_date(),
+        Node::Null | Node::Bool(_) | Node::Number(_) | Node::Text(_) | Node::Negate => false,
+        other => *other != test.node,
+    };
+
+    match test.node {
+        Node::IsNull { negated } => {
+            let mut value = &test.operands[0];
+            while matches!(value.node, Node::Cast { .. }) {
+                value = &value.operands[0];
+            }
+            let is_null = value.node == Node::Null;
+            (is_null || value.is_literal()).then(|| Node::Bool(is_null != negated).into())
+        }
+        Node::Infix(_, Precedence::Test) | Node::In | Node::Between | Node::Like(_)
+            if !test.contains(&mut is_undecided) =>
+        {
+            let (term, _) = parse_term(&test.render_value(&[]).ok()?, &[], &Context::default()).ok()?;
+            Some(match term.evaluate(&[]).ok()?.into_owned() {
+                Value::Bool(result) => Node::Bool(result).into(),
+                _ => Scalar::from(Node::Null).cast(Type::Bool),
+            })
+        }
+        _ => None,
     }
 }
 

@@ -66,6 +66,20 @@ const CASES: &[(&str, &str)] = &[
         "SELECT id, n FROM source JOIN (VALUES (2), (0.5)) v(n) ON id / n = 1.5 OR id / n = 2 ORDER BY 1, 2",
         "1,0.5 3,2 4,2",
     ),
+    (
+        "SELECT id, n FROM source JOIN LATERAL (VALUES ('a', a), ('b', b)) v(c, n) ON c = 'b' AND id < 4 ORDER BY 1",
+        "1,1 2,2 3,",
+    ),
+    (
+        "SELECT n FROM source JOIN (VALUES (-1.5), (2), (NULL)) v(n) ON id = 1 AND NOT n > 0 OR id = 2 AND n IN (2, 3)
+         ORDER BY 1",
+        "-1.5 2",
+    ),
+    (
+        "SELECT id, n FROM source JOIN (VALUES (1, TIMESTAMPTZ '2024-10-26T20:00:00Z'), (2, NULL)) v(n, ends)
+         ON id < 3 AND (ends IS NULL OR t < ends) ORDER BY 1, 2",
+        "1,1 1,2 2,2",
+    ),
     ("SELECT id, column1 FROM source, (VALUES (true), (false)) v WHERE id = 1 ORDER BY 2", "1,false 1,true"),
     (
         "SELECT v.* FROM source CROSS JOIN LATERAL (VALUES ('a', a), ('b', b)) v(k, a)
@@ -193,6 +207,22 @@ async fn a_list_may_exceed_the_limits_of_one_expression() {
     assert!(plan(&sql.replace("VALUES", "VALUES (0, ''),")).unwrap_err().contains("more than 1000 rows"));
 }
 
+#[test]
+fn a_test_of_only_the_columns_of_a_list_is_no_mistake() {
+    let list = "(VALUES ('k', -1, TIMESTAMPTZ '2024-10-27T00:00:00Z'), (NULL, 2.5, NULL)) v(c, n, ends)";
+    for (condition, is_mistake) in [
+        ("c = 'x'", false),
+        ("c NOT LIKE 'x%' AND n NOT IN (1, 2)", false),
+        ("n BETWEEN 0 AND 3 OR c IS DISTINCT FROM 'x'", false),
+        ("ends IS NOT NULL AND t < ends", false),
+        ("'k' = 'x'", true),
+    ] {
+        let job = parse(&to_key(&format!("SELECT id FROM source JOIN {list} ON {condition}")));
+        assert_eq!(job.expression_error().is_some(), is_mistake, "{condition}");
+        assert_eq!(!job.expression_warnings().is_empty(), is_mistake, "{condition}");
+    }
+}
+
 #[tokio::test]
 async fn a_join_appends_the_key_of_a_set_only_if_it_keeps_unmatched_records() {
     let ids = "{ project = [{ column = 'id' }] }";
@@ -281,6 +311,8 @@ fn hours_without_a_zone_of_their_own_stay_in_utc_with_a_warning() {
         ("Europe/Berlin", "size = '8h'", true),
         ("Europe/Berlin", "size = '8h', offset = '5h'", true),
         ("Europe/Berlin", "size = '8h', every = '1h'", false),
+        ("Europe/Berlin", "size = '36h', every = '24h'", true),
+        ("Europe/Berlin", "size = '48h', every = '24h'", false),
         ("Europe/Berlin", "size = '8h', zone = 'Europe/Berlin'", false),
         ("Asia/Kolkata", "size = '1h'", true),
         ("Asia/Kolkata", "size = '1h', offset = '30m'", false),

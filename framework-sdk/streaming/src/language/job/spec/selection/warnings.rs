@@ -27,8 +27,7 @@ impl Job {
             self.check_partial_key(),
             self.check_stale_rows(),
             self.check_weeks(),
-            self.check_days(),
-            self.check_hours(),
+            self.check_days().or_else(|| self.check_hours()),
         ]
         .into_iter()
         .flatten()
@@ -123,7 +122,7 @@ impl Job {
     /// Returns the warning for windows of hours that would start at other times if they named the job's zone.
     fn check_hours(&self) -> Option<String> {
         let zone = self.zone.as_ref()?;
-        let window = self.aggregate.as_ref().map(|all| all.window).filter(|all| !all.has_whole_days())?;
+        let window = self.aggregate.as_ref()?.window;
         let (Window::Tumbling { size_ms: size_ms @ every_ms, offset_ms }
         | Window::Hopping { size_ms, every_ms, offset_ms }) = window
         else {
@@ -143,7 +142,8 @@ impl Job {
         file.get("window")?.get("zone").is_none().then(|| {
             format!(
                 "window: these hours are counted in UTC, not on the clocks of {name}; {first}choose '{name}' or \
-                 'UTC' in `window.zone`, or as the last argument of date_bin or hop"
+                 'UTC' in `window.zone`, or as the last argument of date_bin or hop; an offset then counts from that \
+                 zone's midnight"
             )
         })
     }

@@ -119,6 +119,44 @@ async fn a_window_is_labeled_with_its_own_day() {
 }
 
 #[tokio::test]
+async fn windows_of_local_hours_survive_restarts_in_a_repeated_hour() {
+    let times =
+        ["03:59", "04:00", "05:30", "06:30", "12:59", "13:00"].map(|at| format!("2024-11-03T{at}:00Z\n"));
+    for (window, expected) in [
+        ("date_bin(INTERVAL '8 hours', t, 'America/New_York')", "16,1 0,4 8,1"),
+        (
+            "hop(t, INTERVAL '2 hours', INTERVAL '8 hours', 'America/New_York')",
+            "16,1 18,4 20,4 22,4 0,4 2,2 4,2 6,2 8,1",
+        ),
+    ] {
+        let query =
+            sql(&format!("SELECT hour(window_start) AS h, count(*) AS n FROM source GROUP BY {window}"));
+        let job = [TIMES, "batch.max_records = 1", &query];
+        let fixture = Fixture::with_input(&format!("t\n{}", times.concat()));
+        for (point, batch) in [(Point::Published, 2), (Point::Committed, 3), (Point::BeforeCommit, 5)] {
+            fixture.run_until(&job, point, batch).await;
+        }
+
+        fixture.finish(&job).await.unwrap();
+        assert_eq!(fixture.output("out").replace("h,n ", ""), expected, "{window}");
+    }
+}
+
+#[tokio::test]
+async fn the_latest_row_of_distinct_on_survives_restarts() {
+    let query = sql("SELECT DISTINCT ON (n % 2) n FROM source ORDER BY n % 2, n DESC");
+    let job = [ENDLESS, &query];
+    let fixture = Fixture::new();
+    fixture.run_until(&job, Point::Committed, 1).await;
+
+    // Only the odd number is later than the row of its key.
+    fs::write(fixture.dir.path().join("in/b.csv"), "n\n2\n31\n").unwrap();
+    fixture.run_until(&job, Point::BeforeCommit, 2).await;
+    fixture.run_until(&job, Point::Published, 2).await;
+    assert_eq!(fixture.output("out"), "n 28 29 n 31");
+}
+
+#[tokio::test]
 async fn the_origin_of_windows_is_in_the_declared_zone() {
     let query = |size: &str, origin: &str| {
         format!(
