@@ -122,14 +122,19 @@ impl Job {
     /// # Errors
     /// If the job is no longer valid with the resolved paths.
     pub fn with_base(&self, base: &Path) -> Result<Self, JobError> {
+        // A directory also knows the tables that no operator joins.
+        let tables = self.source.directory().into_iter().flat_map(|dir| &dir.tables);
+        let tables = tables.filter(|(_, path)| path.is_relative());
         let changes: Vec<_> = self
             .paths()
+            .chain(tables.map(|(name, path)| (format!("tables.{name}.path"), path.as_path())))
             .map(|(key, path)| (key, toml::Value::String(base.join(path).display().to_string())))
             .collect();
         let changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
 
         let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
         job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
+        job.usage.ignored_hints.clone_from(&self.usage.ignored_hints);
         Ok(Self { functions: self.functions.clone(), ..job }.with_rules(self.rules))
     }
 

@@ -15,7 +15,7 @@ use super::topic::check_topic;
 use super::{SampleError, choose_files, escape_controls};
 use crate::connectors::lookup::check_table;
 use crate::connectors::source::SourceError;
-use crate::connectors::source::files::{is_table_error, select_files};
+use crate::connectors::source::files::{has_only_tables, is_table_error, select_files};
 use crate::connectors::source::format::decode_sample;
 use crate::language::job::{BucketAccess, Directory, Job, OnBadRecord, Operator, Source};
 
@@ -108,7 +108,12 @@ fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Re
         return Ok(());
     }
 
-    let files = match select_files(dir) {
+    let mut dir = dir.clone();
+    if has_only_tables(source, &dir) {
+        dir.tables.clear();
+    }
+
+    let files = match select_files(&dir) {
         Err(error) if is_table_error(&error) => return Err(error),
         // A job that watches the directory waits for files that it can read.
         Err(error) if !source.finite || is_unavailable(source, &error) => {

@@ -31,6 +31,7 @@ use super::open_file::{LoadedFile, OpenFile, is_sealed};
 use super::parquet_ranges::ParquetFiles;
 use super::reader::MAX_OPEN_FILES;
 use super::reconcile::{ContentVerifier, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
+use super::tables::{find_unrequested_tables, has_only_tables};
 use crate::connectors::source::alignment::aligns_splits;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::scan::{Block, Chunk, Scan, ScanLimits};
@@ -76,6 +77,8 @@ pub(crate) struct FileEnumerator {
     dir: Directory,
     /// The job's sink and checkpoint directories.
     outputs: [PathBuf; 2],
+    /// The lookup tables in the directory that `include` does not name, as of the last listing.
+    tables: BTreeSet<String>,
     state_dir: StorageLocation,
     index: FileIndex,
     /// The index has yet to be built from a position of release 0.1.0.
@@ -118,6 +121,7 @@ impl FileEnumerator {
             source: job.source.for_peeking(),
             dir: dir.clone(),
             outputs: [job.sink.path.clone(), job.checkpoint.path.clone()],
+            tables: BTreeSet::new(),
             state_dir: job.checkpoint.state_dir(),
             index: FileIndex::new(FileSelection::new(dir)),
             needs_migration: false,
@@ -228,6 +232,12 @@ impl FileEnumerator {
             let format = self.index.selection.format.map(|format| format!(" (the job reads {format} files)"));
             let skipped = self.skipped.describe();
             notes.push(format!("skipped {skipped} in the source directory{}", format.unwrap_or_default()));
+        }
+        if let Some(name) = self.tables.iter().find(|name| self.index.get(name).is_some()) {
+            notes.push(format!(
+                "{name} is a lookup table, but also input, because the job had begun to read it or found no other \
+                 file; if that is a mistake, move it out of the source directory, and change the table's `path`"
+            ));
         }
         notes.extend(self.archived.describe());
         if self.is_prefix_unused {
@@ -353,9 +363,12 @@ impl FileEnumerator {
 
         let mut watcher = self.open_watcher();
         let started = Instant::now();
+        self.tables = find_unrequested_tables(&self.dir);
+        let tables = self.list_unread_tables(position);
         let outputs = self.outputs.each_ref().map(PathBuf::as_path);
+        let selection = &mut self.index.selection;
         let mut listing =
-            listing::list_and_watch(&self.dir, &mut self.index.selection, &outputs, now, watcher.as_mut())?;
+            listing::list_and_watch(&self.dir, selection, &outputs, &tables, now, watcher.as_mut())?;
         let listing_time = started.elapsed();
         self.check_ancestors(&listing, now)?;
         self.cleaner.check_listing(&mut self.index, &listing)?;
@@ -383,6 +396,18 @@ impl FileEnumerator {
         self.rebuild_backlog();
         self.record_listing(&listing, watcher, listing_time);
         Ok(self.postponed.is_none())
+    }
+
+    /// Returns the tables to skip. To drop one that the job has begun to read could lose records.
+    fn list_unread_tables(&self, position: &Position) -> BTreeSet<String> {
+        if self.index.is_empty() && position.is_empty() && has_only_tables(&self.source, &self.dir) {
+            return BTreeSet::new();
+        }
+
+        let is_begun = |name: &str| {
+            self.index.get(name).is_some() || (self.needs_migration && position.contains_key(name))
+        };
+        self.tables.iter().filter(|name| !is_begun(name)).cloned().collect()
     }
 
     fn reconcile(

@@ -14,6 +14,7 @@ use tepui_std_ext::clock::{since_unix_epoch, to_agreed_time};
 use super::cleanup::WORK_DIR;
 use super::lake::{self, ListedTables, TableFormat};
 use super::objects::list_objects;
+use super::tables::find_unrequested_tables;
 use super::watcher::DirectoryWatcher;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::format::classify;
@@ -194,6 +195,12 @@ impl Listing {
         Some(self.files[index].1)
     }
 
+    pub(super) fn skip_tables(&mut self, tables: &BTreeSet<String>) {
+        for (name, _) in self.files.extract_if(.., |(name, _)| tables.contains(name)) {
+            self.skipped.add(format!("{name} (a lookup table)"));
+        }
+    }
+
     /// Rejects a directory that has files, none of which is read.
     pub(super) fn ensure_readable(&self, dir: &Directory) -> Result<(), SourceError> {
         if self.files.is_empty() {
@@ -228,14 +235,15 @@ pub(super) fn list(
     outputs: &[&Path],
     now: SystemTime,
 ) -> Result<Listing, SourceError> {
-    list_and_watch(dir, selection, outputs, now, None)
+    list_and_watch(dir, selection, outputs, &BTreeSet::new(), now, None)
 }
 
-/// Like [`list`], and makes `watcher` follow all later changes.
+/// Like [`list`], but skips `tables`, and makes `watcher` follow all later changes.
 pub(super) fn list_and_watch(
     dir: &Directory,
     selection: &mut FileSelection,
     outputs: &[&Path],
+    tables: &BTreeSet<String>,
     now: SystemTime,
     watcher: Option<&mut DirectoryWatcher>,
 ) -> Result<Listing, SourceError> {
@@ -245,6 +253,7 @@ pub(super) fn list_and_watch(
         None => list_directory(dir, selection, outputs, now, watcher)?,
     };
 
+    listing.skip_tables(tables);
     listing.files.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     if selection.format.is_none() {
         selection.format = choose_format(&listing).or_else(|error| {
@@ -397,7 +406,8 @@ pub(super) fn reading_order(name: &str) -> impl Ord + '_ {
 /// # Errors
 /// If the directory cannot be read, has only files that are skipped, or is part of a lake table.
 pub(crate) fn select_files(dir: &Directory) -> Result<Vec<String>, SourceError> {
-    let listing = list(dir, &mut FileSelection::new(dir), &[], SystemTime::now())?;
+    let tables = find_unrequested_tables(dir);
+    let listing = list_and_watch(dir, &mut FileSelection::new(dir), &[], &tables, SystemTime::now(), None)?;
     lake::check_ancestors(dir, &listing)?;
     listing.ensure_readable(dir)?;
 

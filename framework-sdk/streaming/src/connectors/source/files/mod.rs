@@ -3,6 +3,7 @@
 //! ```text
 //! connector.rs    the traits of a source
 //! listing.rs      directory listing, and the selection of input files
+//! tables.rs       the lookup tables in the directory, which are not input
 //! watcher.rs      the changes of a large local directory between listings
 //! objects.rs      the listing of a prefix in S3, and the identity of objects
 //! archive.rs      objects that must be restored before they can be read
@@ -40,6 +41,7 @@ mod parquet_ranges;
 mod reader;
 mod reconcile;
 mod relocate;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod watcher;
@@ -52,3 +54,4 @@ pub(crate) use listing::select_files;
 pub(crate) use parquet_ranges::{ParquetFile, ParquetFiles};
 pub(crate) use reader::FileRangeReader;
 pub(crate) use relocate::{find_deleted, find_moved};
+pub(crate) use tables::has_only_tables;

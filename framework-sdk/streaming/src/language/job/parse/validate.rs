@@ -132,6 +132,9 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let mut source = root.section("source", read_source);
     let mut columns = source.columns.clone();
     let mut tables = root.named_sections("tables", MAX_TABLES, join::read_table);
+    if let Some(dir) = source.directory_mut() {
+        dir.tables = tables.iter().map(|table| (table.name.clone(), table.path.clone())).collect();
+    }
 
     let declared_zone = read_zone(&mut root);
     let implied_zone = rules.applies(Correction::JobZone).then(|| infer_zone(&root, &source.notation));

@@ -94,7 +94,11 @@ impl Job {
         // Makes room for the longer paths within the size limit of a job.
         changes.push(("artifacts", Value::Array(Vec::new())));
 
-        let redirected = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        let mut redirected = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        // The original of an uploaded table may be in the source directory.
+        if let Some((dir, submitted)) = redirected.source.directory_mut().zip(self.source.directory()) {
+            dir.tables.clone_from(&submitted.tables);
+        }
         Ok(Self { text: self.text, functions: self.functions, artifacts: self.artifacts, ..redirected })
     }
 }

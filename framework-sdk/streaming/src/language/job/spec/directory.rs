@@ -5,6 +5,7 @@
 
 mod cleanup;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -163,6 +164,8 @@ pub struct Directory {
     pub skips_archived: bool,
     /// `None` if files stay after they are committed.
     pub cleanup: Option<SourceCleanup>,
+    /// The paths of the job's lookup tables, by name. They are not input.
+    pub tables: BTreeMap<String, PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -282,6 +285,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         ignore_table_log: section.boolean("ignore_table_log"),
         skips_archived: section.choice("on_archived", &ON_ARCHIVED),
         cleanup: None,
+        tables: BTreeMap::new(),
     };
     let cleanup = read_cleanup(section, &dir);
     Directory { cleanup, ..dir }

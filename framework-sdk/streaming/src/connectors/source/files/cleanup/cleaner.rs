@@ -19,6 +19,7 @@ use super::writers::OpenWriters;
 use crate::connectors::source::error::SourceError;
 use crate::connectors::source::files::index::FileIndex;
 use crate::connectors::source::files::listing::{Listing, unix_ns};
+use crate::connectors::source::files::tables::find_tables;
 use crate::connectors::source::format::classify;
 use crate::language::job::{Directory, Job, Source, SourceCleanup};
 use crate::storage::Disk;
@@ -256,7 +257,8 @@ impl SourceCleaner {
         self.failed.retain(|name| index.get(name).is_some());
 
         let earlier = take(&mut self.unchanged_since);
-        for (name, entry) in index.present() {
+        let tables = find_tables(&self.dir);
+        for (name, entry) in index.present().filter(|(name, _)| !tables.contains(*name)) {
             let stamp = entry.stamp;
             let is_read = if entry.is_copy {
                 index.get(classify(name).uncompressed).is_some_and(|original| original.done)

@@ -78,7 +78,11 @@ impl FileEnumerator {
                 return Ok(false);
             }
 
-            match watcher.list_changes(&self.dir, &self.index, now) {
+            let mut changes = watcher.list_changes(&self.dir, &self.index, now);
+            if let Some(changes) = &mut changes {
+                changes.skip_tables(&self.list_unread_tables(position));
+            }
+            match changes {
                 Some(changes) if self.apply_changes(&changes, position, now) => {
                     self.discovery.next_update_at = Instant::now() + started.elapsed() * PAUSE_FACTOR;
                     return Ok(self.postponed.is_none());

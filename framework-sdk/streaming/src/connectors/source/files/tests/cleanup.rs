@@ -12,7 +12,7 @@ const ARCHIVE: &str =
     "cleanup = 'archive'\narchive_path = 'in/_done'\ncleanup_delay = '0s'\nrecursive = true";
 
 impl Watched {
-    fn with_cleanup(keys: &'static str) -> Self {
+    pub(super) fn with_cleanup(keys: &'static str) -> Self {
         let dir = Self { elapsed: Duration::from_secs(3600), ..Self::new(keys) };
         fs::create_dir_all(dir.path("_old")).unwrap();
         dir
@@ -29,7 +29,7 @@ impl Watched {
         }
     }
 
-    fn drain_and_clean(&mut self) -> Vec<String> {
+    pub(super) fn drain_and_clean(&mut self) -> Vec<String> {
         let mut seen = self.drain(99);
         while self.enumerator.as_ref().unwrap().has_cleanup() {
             self.clean();

@@ -7,6 +7,7 @@ mod parquet;
 mod ranges;
 mod scanning;
 mod selection;
+mod tables;
 mod watching;
 
 use std::fs;

@@ -28,7 +28,7 @@ fn only_changed_files_are_listed_until_events_are_lost() {
     let now = SystemTime::now();
     assert!(DirectoryWatcher::open(Path::new("/proc"), &Default::default()).is_none());
     let mut watcher = DirectoryWatcher::open(&source.path, &Default::default()).unwrap();
-    list_and_watch(source, &mut index.selection, &[], now, Some(&mut watcher)).unwrap();
+    list_and_watch(source, &mut index.selection, &[], &Default::default(), now, Some(&mut watcher)).unwrap();
 
     for name in ["a.csv", "_b.csv", "c.tmp", "k=1/l=2/d.csv", "other/e.csv"] {
         dir.write(name, "x\n1\n");
