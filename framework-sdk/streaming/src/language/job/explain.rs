@@ -23,7 +23,8 @@ impl Job {
         let mut add = |part, text| steps.push(Step { part, text });
         add("source", describe_source(&self.source));
         add("columns", describe_columns(&self.source.columns));
-        if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_utc()) {
+        let may_matter = self.usage.calendar || self.check_implied_zone().is_some();
+        if let Some(zone) = self.zone.as_ref().filter(|zone| may_matter || !zone.is_utc()) {
             add("zone", format!("expressions use {}", zone.name()));
         }
 

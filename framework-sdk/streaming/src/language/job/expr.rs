@@ -49,6 +49,7 @@ use serde::Serialize;
 
 pub(crate) use self::context::{Context, Usage};
 use self::datum::Datum;
+pub(crate) use self::functions::is_function;
 pub(crate) use self::lexer::{quote_name, quote_text};
 use self::term::{Term, Uncomputable};
 pub(crate) use self::walk::Quotients;

@@ -26,6 +26,8 @@
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
 //!
+//! implied_zone.rs    the zone that the source's columns imply, and when it is in doubt
+//! time_warnings.rs   warnings about `now()`, and about keys that look like windows
 //! pattern_budget.rs  the compilation of regular expressions, within a server's budget
 //! user_functions.rs  the registry of user-defined functions
 //! ```
@@ -35,6 +37,7 @@ mod error;
 mod explain;
 pub(crate) mod expr;
 mod file;
+mod implied_zone;
 mod parse;
 pub(crate) mod pattern_budget;
 mod revisions;
@@ -43,6 +46,7 @@ pub(crate) mod signature;
 mod spec;
 #[cfg(test)]
 mod tests;
+mod time_warnings;
 mod topology;
 mod user_functions;
 

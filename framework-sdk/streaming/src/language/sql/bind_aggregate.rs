@@ -11,8 +11,10 @@ use sqlparser::ast::{
 use super::bind::{Binder, normalize_object};
 use super::bound_expr::{Node, Scalar};
 use super::order::read_direction;
+use super::statement::foreign;
 use super::unsupported;
 use crate::language::job::JobError;
+use crate::language::job::expr::is_function;
 
 pub(super) const AGGREGATES: [&str; 35] = [
     "count",
@@ -51,10 +53,6 @@ pub(super) const AGGREGATES: [&str; 35] = [
     "approx_percentile",
     "approx_quantile",
 ];
-
-/// Common aggregates of databases. As unknown scalar functions, their arguments would be blamed for not being keys.
-const MISSING_AGGREGATES: [&str; 8] =
-    ["bit_and", "bit_or", "corr", "count_if", "covar_pop", "covar_samp", "json_agg", "jsonb_agg"];
 
 /// What a call has besides the aggregated value.
 #[derive(Default)]
@@ -103,12 +101,12 @@ impl Binder<'_> {
         function: &ast::Function,
         name: &str,
     ) -> Result<Option<Scalar>, JobError> {
-        if MISSING_AGGREGATES.contains(&name) {
-            let reason =
-                format!("this aggregate is not supported; available aggregates: {}", AGGREGATES.join(", "));
-            return Err(unsupported(name, reason));
-        }
-        let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) else { return Ok(None) };
+        foreign::reject_function(name)?;
+        let Some(name) = AGGREGATES.into_iter().find(|known| *known == name) else {
+            let error =
+                if function.within_group.is_empty() { None } else { describe_unknown_aggregate(name) };
+            return error.map_or(Ok(None), Err);
+        };
         let (list, order) = read_call(function)?;
 
         let is_distinct = matches!(list.duplicate_treatment, Some(DuplicateTreatment::Distinct));
@@ -152,6 +150,17 @@ impl Binder<'_> {
         }
         Ok(CallOrder { value: self.bind(&key.expr)?, descending })
     }
+}
+
+/// Returns the error for a call that stands where an aggregate would, unless it is that of a scalar function.
+pub(super) fn describe_unknown_aggregate(name: &str) -> Option<JobError> {
+    // `split` exists only in `unnest`.
+    (!is_function(name) && name != "split").then(|| {
+        unsupported(
+            name,
+            format!("unknown function or aggregate; available aggregates: {}", AGGREGATES.join(", ")),
+        )
+    })
 }
 
 /// Returns the arguments of a call, and the key that orders its records.

@@ -12,6 +12,7 @@ use super::literal::{read_cast_target, read_type};
 use super::lookup::LookupJoin;
 use super::query::{NamedQuery, Planner};
 use super::relation::{Field, Item, Relation};
+use super::statement::foreign::WINDOW_HINT;
 use super::unnest::{TableCall, is_outer_join};
 use super::{build_table, invalid, reject_clauses, unsupported};
 use crate::language::job::{JobError, LookupTable, STREAM_JOIN_HINT};
@@ -114,8 +115,12 @@ impl<'a> Planner<'a> {
         arguments: &TableFunctionArgs,
         alias: Option<&TableAlias>,
     ) -> Result<Relation, JobError> {
-        let usage =
-            || unsupported(function, "call a user-defined function as FROM words(source) AS t(word TEXT, …)");
+        let usage = || match function {
+            "tumble" | "hop" | "session" => unsupported(function, WINDOW_HINT),
+            _ => {
+                unsupported(function, "call a user-defined function as FROM words(source) AS t(word TEXT, …)")
+            }
+        };
         let Some(TableAlias { name, columns, at: None, explicit: _ }) = alias else { return Err(usage()) };
         let [FunctionArg::Unnamed(FunctionArgExpr::Expr(input))] = arguments.args.as_slice() else {
             return Err(usage());

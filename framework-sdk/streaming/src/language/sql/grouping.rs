@@ -11,7 +11,7 @@ use sqlparser::ast::{
 use toml::{Table, Value};
 
 use super::bind::{Binder, normalize_object, read_arguments, strip_parentheses};
-use super::bind_aggregate::{Parameters, read_fraction};
+use super::bind_aggregate::{Parameters, describe_unknown_aggregate, read_fraction};
 use super::bound_expr::{Node, Scalar};
 use super::literal::Interval;
 use super::order::Ordering;
@@ -291,7 +291,12 @@ impl<'a> GroupColumns<'a> {
                 }
                 (None, node) => {
                     let operands = value.operands.iter().map(|operand| self.rebase(operand, aliases));
-                    return Ok(Scalar::new(node.clone(), operands.collect::<Result<_, _>>()?));
+                    // The argument of an unknown aggregate is not to blame for being no key.
+                    let operands = operands.collect::<Result<_, _>>().map_err(|error| match node {
+                        Node::Function(name) => describe_unknown_aggregate(name).unwrap_or(error),
+                        _ => error,
+                    })?;
+                    return Ok(Scalar::new(node.clone(), operands));
                 }
             };
         Ok(Node::Field(index).into())

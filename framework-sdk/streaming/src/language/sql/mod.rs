@@ -5,7 +5,7 @@
 //! the translation of a statement must never change, even to an equivalent one.
 //!
 //! ```text
-//! statement.rs   text → syntax tree, within limits
+//! statement.rs   text → syntax tree, within limits; the forms of other engines
 //! query.rs       WITH and the clauses of SELECT, in evaluation order
 //! from.rs        tables, joins and table functions
 //! lookup.rs      the keys and the condition of a lookup join
@@ -56,7 +56,7 @@ use std::fmt::Display;
 
 use toml::{Table, Value};
 
-use self::statement::{JsonCast, Options};
+use self::statement::{JsonCast, Options, foreign};
 use crate::language::job::{Inputs, Job, JobError, Problem};
 use crate::language::time::Zone;
 use crate::language::value::Type;
@@ -121,7 +121,9 @@ fn translate_job(
     let comment: String = sql.trim().lines().map(to_comment).collect();
     let description =
         toml::to_string(&description).map_err(|error| JobError::single("", error.to_string()))?;
-    Job::from_toml_str(&format!("{comment}\n{description}")).map_err(attribute_to_sql_key)
+    let mut job = Job::from_toml_str(&format!("{comment}\n{description}")).map_err(attribute_to_sql_key)?;
+    job.usage.ignored_hints = foreign::check_hints(sql);
+    Ok(job)
 }
 
 /// Reports errors in generated keys under `sql`, because the user's file has no key such as `operators[0].filter`.

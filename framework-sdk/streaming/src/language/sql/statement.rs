@@ -1,5 +1,7 @@
 //! SQL parsing, within limits that keep a statement from exhausting the stack or the CPU.
 
+pub(super) mod foreign;
+
 use std::{panic, thread};
 
 use sqlparser::ast::Statement;
@@ -9,8 +11,8 @@ use sqlparser::parser::{Parser, ParserError};
 use sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 use toml::Table;
 
+use super::invalid;
 use super::query::Planner;
-use super::{invalid, unsupported};
 use crate::language::job::{Inputs, JobError, PatternBudget};
 use crate::language::time::Zone;
 
@@ -74,7 +76,7 @@ pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options<'_>) -> Res
         }
         match parse(sql, options.json_cast)?.as_slice() {
             [Statement::Query(query)] => Planner::new(inputs, options)?.plan_statement(query),
-            _ => Err(invalid("expected one SELECT")),
+            _ => Err(invalid(foreign::STATEMENT_HINT)),
         }
     };
 
@@ -98,7 +100,7 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
         .map_err(|error| invalid(ParserError::from(error)))?;
     check_operator_count(&tokens)?;
     check_backtracking_depth(&tokens)?;
-    let foreign_clause = find_foreign_clause(&tokens);
+    let foreign_clause = foreign::find_clause(&tokens);
     if json_cast == JsonCast::Text {
         replace_json_casts(&mut tokens);
     }
@@ -110,30 +112,6 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
             invalid(format!("the statement is nested deeper than {MAX_NESTING} levels"))
         }
         other => foreign_clause.unwrap_or_else(|| invalid(other)),
-    })
-}
-
-/// Returns the error for a clause of Flink's SQL at which the parser would only report an unexpected token.
-fn find_foreign_clause(tokens: &[TokenWithSpan]) -> Option<JobError> {
-    let keyword_of =
-        |token: &Token| if let Token::Word(word) = token { word.keyword } else { Keyword::NoKeyword };
-    let tokens: Vec<&Token> = tokens
-        .iter()
-        .map(|token| &token.token)
-        .filter(|token| !matches!(token, Token::Whitespace(_)))
-        .collect();
-
-    tokens.windows(2).find_map(|pair| match (keyword_of(pair[0]), keyword_of(pair[1])) {
-        (Keyword::FOR, Keyword::SYSTEM_TIME) => Some(unsupported(
-            "FOR SYSTEM_TIME AS OF",
-            "temporal joins are not supported; a JOIN always reads the current rows of a lookup table, so for a \
-             processing time, remove this clause; for earlier versions of a row, use Flink",
-        )),
-        (Keyword::MATCH_RECOGNIZE, _) if matches!(pair[1], Token::LParen) => Some(unsupported(
-            "MATCH_RECOGNIZE",
-            "patterns over rows are not supported; group by session(…) with first, last or string_agg, or use Flink",
-        )),
-        _ => None,
     })
 }
 

@@ -36,6 +36,13 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], input: &Relation) 
         section.insert((*key).to_owned(), read_length(function, length)?.to_string().into());
     }
 
+    if let [(_, every), (_, size)] = lengths[..]
+        && let (Node::Interval(Interval::Milliseconds(every)), Node::Interval(Interval::Milliseconds(size))) =
+            (&every.node, &size.node)
+        && every > size
+    {
+        return Err(unsupported(function, "the shorter interval comes first: hop(time, every, size)"));
+    }
     if !is_event_time(time, fields) {
         let reason = "the window's time column must be the one in `source.event_time`, or event_time()";
         return Err(unsupported(time.render_value(fields)?, reason));

@@ -136,6 +136,8 @@ pub(crate) struct Engine<S, X, P> {
     dead_letters: DeadLetterKeeper,
     observers: Observers,
     conditions: Conditions,
+    /// Those of the job under the rules of its position. Every commit repeats them.
+    time_warnings: Vec<String>,
 }
 
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
@@ -165,6 +167,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             dead_letters: DeadLetterKeeper::new(Instant::now()),
             observers: Observers::new(job),
             conditions,
+            time_warnings: Vec::new(),
             setup,
         }
     }

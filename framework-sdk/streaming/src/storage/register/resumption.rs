@@ -193,6 +193,10 @@ impl StoredJob {
             conflicts.push(self.compare_rules(rules, reason));
         }
 
+        if self.has_records() {
+            conflicts.extend(self.signature.as_ref().and_then(|old| resumed.find_zone_conflict(old)));
+        }
+
         let has_same_output = self
             .signature
             .as_ref()

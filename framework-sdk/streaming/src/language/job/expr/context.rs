@@ -17,10 +17,14 @@ use crate::language::value::{Column, Type};
 pub(crate) struct Usage {
     /// A zone other than UTC was applied.
     pub(crate) zone: bool,
+    /// A day, an hour or a literal was read in the job's zone, even if that is UTC.
+    pub(crate) calendar: bool,
     /// A column got more than six places.
     pub(crate) scale: bool,
     /// The mistakes in date patterns.
     pub(crate) pattern_mistakes: BTreeSet<String>,
+    /// The warnings about the hints of the SQL statement that the job was translated from.
+    pub(crate) ignored_hints: Vec<String>,
 }
 
 #[derive(Clone, Default)]
@@ -145,6 +149,7 @@ impl Context {
     pub(super) fn use_zone(&self, clock: &Clock) -> Option<Zone> {
         let job_zone = self.zone.as_ref()?;
         let zone = if let Clock::Own(zone) = clock { zone } else { job_zone };
+        self.usage.borrow_mut().calendar |= !matches!(clock, Clock::Own(_));
         if zone.is_utc() {
             return None;
         }

@@ -96,6 +96,13 @@ impl Term {
         });
     }
 
+    /// Returns whether it reads `now()`.
+    pub(crate) fn reads_clock(&self) -> bool {
+        let mut found = false;
+        self.clone().visit_leaves(&mut |leaf| found |= matches!(leaf, Self::BatchTime(_)));
+        found
+    }
+
     /// Returns whether a `decimal` that this term computes has a long literal among its operands. Its column is then
     /// a float, as in versions before 0.3.0.
     pub(super) fn has_long_literal(&self) -> bool {

@@ -4,11 +4,12 @@ use toml::{Table, Value};
 
 use super::cast::CastTarget;
 use super::parser::{find_misquoted_test, find_warnings};
+use super::typed::TypedTerm;
 use super::{Context, quote_name};
 use crate::language::job::{Correction, Job, Operator, RulesVersion, Term};
 use crate::language::value::{Column, Type};
 
-/// A result that stays as older versions defined it, although a database gives another.
+/// A result that a database or another engine gives differently.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Difference {
     ExtractedQuotient,
@@ -18,9 +19,41 @@ pub(super) enum Difference {
     ParsedMicros,
     Length,
     Places,
+    Logarithm,
+    FirstMatch,
+    GroupReference,
+    HalfDay,
+    JsonPath,
 }
 
 impl Difference {
+    /// Returns how Flink or ksqlDB would read a call differently, if another spelling leaves no doubt.
+    pub(super) fn of_call(name: &str, arguments: &[TypedTerm]) -> Option<Self> {
+        let literal = |index: usize| arguments.get(index).and_then(TypedTerm::as_text_literal);
+        match (name, arguments.len()) {
+            ("log", 1) => Some(Self::Logarithm),
+            ("regexp_replace", _) if literal(2).is_some_and(|text| text.contains("$1")) => {
+                Some(Self::GroupReference)
+            }
+            ("regexp_replace", 3) => {
+                let is_anchored = |pattern: &str| {
+                    (pattern.starts_with('^') || pattern.ends_with('$')) && !pattern.contains('|')
+                };
+                (!literal(1).is_some_and(is_anchored)).then_some(Self::FirstMatch)
+            }
+            ("to_char" | "to_timestamp", _) => {
+                let template = literal(1)?.to_ascii_uppercase().replace('.', "");
+                let has_bare_hour = template.replace("HH24", "").replace("HH12", "").contains("HH");
+                (has_bare_hour && !template.contains("AM") && !template.contains("PM"))
+                    .then_some(Self::HalfDay)
+            }
+            ("json_extract_path" | "json_extract_path_text", _) => {
+                literal(1)?.starts_with("$.").then_some(Self::JsonPath)
+            }
+            _ => None,
+        }
+    }
+
     /// Says what happens, and how to get either result without the warning.
     pub(super) fn describe(self) -> String {
         let text = match self {
@@ -52,6 +85,21 @@ impl Difference {
                 "a decimal column has at most 18 places, unlike in PostgreSQL; cast the result to `double precision` \
                  for more, or ask for 18"
             }
+            Self::Logarithm => "`log` has the base 10, unlike in Flink and ksqlDB; call `log10` or `ln`",
+            Self::FirstMatch => {
+                "`regexp_replace` replaces only the first match, unlike in Flink and ksqlDB; add the argument `'g'` \
+                 for all, or `1, 1` for the first"
+            }
+            Self::GroupReference => {
+                "`$1` in a replacement stands for itself, unlike in ksqlDB; write `\\1` for the group"
+            }
+            Self::HalfDay => {
+                "`HH` counts from 1 to 12, unlike in the patterns of Flink and ksqlDB; write `HH24` or `HH12`"
+            }
+            Self::JsonPath => {
+                "each argument of `json_extract_path` is the name of one member, not a path, so the result is \
+                 probably always null; write `'a', 'b'` for `$.a.b`"
+            }
         };
         text.to_owned()
     }
@@ -66,6 +114,8 @@ impl Job {
             Vec::from_iter(self.usage.pattern_mistakes.clone()),
             self.check_projections(),
             self.check_order_of_elements(),
+            self.time_warnings(),
+            self.usage.ignored_hints.clone(),
             self.group_warnings(),
             self.change_stream_warnings(),
         ]

@@ -137,7 +137,7 @@ fn what_cannot_be_computed_is_an_error() {
         ("SELECT carrier FROM source GROUP BY 1 ORDER BY fare", "`fare`: must be in GROUP BY"),
         (&format!("SELECT * FROM {groups} JOIN carriers ON carrier = code"), "cannot follow the GROUP BY"),
         (&format!("SELECT DISTINCT n FROM {groups}"), "cannot follow the GROUP BY"),
-        ("SELECT bit_or(fare) FROM source GROUP BY late", "`bit_or`: this aggregate is not supported"),
+        ("SELECT bit_or(fare) FROM source GROUP BY late", "`bit_or`: unknown function or aggregate"),
         ("SELECT array_agg(DISTINCT carrier ORDER BY fare) FROM source", "must name the aggregated value"),
         ("SELECT approx_quantile(carrier, 0.5) FROM source", "a numeric, time or interval column"),
         ("SELECT approx_quantile(fare, 95) FROM source", "a number from 0 to 1"),

@@ -2,6 +2,7 @@
 
 mod aggregates;
 mod clauses;
+mod foreign;
 mod idioms;
 mod lookups;
 mod ranking;

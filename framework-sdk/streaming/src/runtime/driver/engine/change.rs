@@ -76,6 +76,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             self.enumerator = open_enumerator(&job);
         }
 
+        self.time_warnings = job.time_warnings();
         self.setup.job = Job { revisions: self.protocol.sections.definition.revisions.clone(), ..job };
         self.pending_change = is_changed.then_some(signature);
     }

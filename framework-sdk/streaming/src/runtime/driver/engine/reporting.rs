@@ -45,6 +45,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         notes.extend(job.describe_final_rows(next.totals.output_rows > final_rows));
         notes.extend(job.sink.warnings());
         notes.extend(job.check_partial_key());
+        notes.extend_from_slice(&self.time_warnings);
         notes.extend(job.change_stream_warnings().into_iter().take(1));
         notes.extend(list_output_notes(job, &next.totals, output.waiting_output.as_ref()));
         let format = source.files.as_ref().and_then(|index| index.selection.format);

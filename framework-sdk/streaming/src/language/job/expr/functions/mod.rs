@@ -39,6 +39,7 @@ pub(super) use self::buckets::follows_wall_clock;
 pub(super) use self::documents::normalize_json;
 pub(super) use self::patterns::{resolve_like, resolve_similar};
 use self::resolve::Call;
+pub(crate) use self::resolve::is_function;
 pub(super) use self::resolve::{fit_argument, resolve};
 pub(super) use self::times::{find_pattern_mistake, find_time_difference};
 use super::cast::build_time;

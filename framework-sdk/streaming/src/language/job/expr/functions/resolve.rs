@@ -66,6 +66,12 @@ pub(super) fn list_functions() -> impl Iterator<Item = &'static Function> + Clon
     TABLE.iter().flat_map(|(_, functions)| functions.iter())
 }
 
+/// Returns whether the table has a function of this name.
+pub(crate) fn is_function(name: &str) -> bool {
+    let name = name.replacen("jsonb", "json", 1);
+    list_functions().any(|function| function.names.contains(&name.as_str()))
+}
+
 pub(super) fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_lowercase())
 }

@@ -8,6 +8,7 @@ use crate::language::job::expr::functions::{find_pattern_mistake, find_time_diff
 use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::{TypedTerm, equate, widen};
+use crate::language::job::expr::warnings::Difference;
 use crate::language::value::{Type, Value};
 
 impl Parser<'_> {
@@ -136,7 +137,10 @@ impl Parser<'_> {
         if let Some(mistake) = find_pattern_mistake(name, &arguments) {
             self.context.usage.borrow_mut().pattern_mistakes.insert(format!("`{name}`: {mistake}"));
         }
-        self.resolve_in_zone(&name.replacen("jsonb", "json", 1), arguments)
+
+        let name = name.replacen("jsonb", "json", 1);
+        self.differences.extend(Difference::of_call(&name, &arguments));
+        self.resolve_in_zone(&name, arguments)
     }
 
     /// Parses the name of the type to which `value` is cast.

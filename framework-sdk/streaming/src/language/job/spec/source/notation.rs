@@ -159,6 +159,11 @@ impl Notation {
         self.zone = self.zone.take().or_else(|| zone.cloned());
     }
 
+    /// Returns whether `zone` is set for the whole input, or for the job.
+    pub(crate) fn has_default_zone(&self) -> bool {
+        self.zone.is_some()
+    }
+
     /// Returns the zone of the whole input, or else the only one besides UTC that its columns name.
     pub(crate) fn find_common_zone(&self) -> Option<Zone> {
         let mut named =

@@ -3,6 +3,7 @@
 mod hazards;
 mod results;
 mod stored_formats;
+mod zones;
 
 use std::fs;
 use std::path::PathBuf;
