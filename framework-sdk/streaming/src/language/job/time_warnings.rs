@@ -7,7 +7,7 @@ use super::expr::parser::parse_term;
 use super::{Aggregate, Expr, Job, Operator, Term, Window};
 use crate::language::value::Column;
 
-const ROLLING_TOTAL: &str = "it never leaves the totals that it has entered; for a rolling total, group by \
+const ROLLING_TOTAL: &str = "no record ever leaves the totals; for a rolling total, group by \
                              `hop(time, every, size)`, or set `window.size` and `window.every`";
 const RECENT_ROWS: &str = "no row is taken back later, and a record that fails this test is not tested again; for a \
                            recent period, filter when you query the output";
