@@ -131,6 +131,11 @@ impl Job {
 
     /// Finds the first expression over a group that compares the group with the clock.
     fn check_group_clock(&self, aggregate: &Aggregate) -> Option<String> {
+        // A session is written when its key falls silent, which is what the warning recommends.
+        if matches!(aggregate.window, Window::Session { .. }) {
+            return None;
+        }
+
         let columns = aggregate.group_columns(self.pipeline_columns());
         let context = self.output_context();
         let compares = |text: &String| {
@@ -239,6 +244,7 @@ mod tests {
         for sql in [
             "SELECT k, count(*) FROM source GROUP BY k, hop(t, INTERVAL '1 hour', INTERVAL '1 day')",
             "SELECT k, max(t) FROM source GROUP BY k, session(t, INTERVAL '1 hour')",
+            "SELECT k FROM source GROUP BY k, session(t, INTERVAL '1 hour') HAVING max(t) < now()",
             "SELECT count(*) FROM (SELECT *, now() AS seen FROM source) s WHERE t > seen - INTERVAL '1 day'",
             "SELECT k, now() AS written, max(now()) AS seen, avg(now() - t) AS lag FROM source GROUP BY k",
             "SELECT now() - window_end AS lag FROM source GROUP BY date_bin(INTERVAL '1 hour', t)",
