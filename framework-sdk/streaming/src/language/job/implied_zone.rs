@@ -6,16 +6,19 @@ use super::{Conflict, Job, Signature};
 use crate::language::time::Zone;
 
 impl Job {
-    /// Returns the job's zone, if its expressions depend on it.
-    pub(super) fn find_used_zone(&self) -> Option<&Zone> {
-        self.zone.as_ref().filter(|_| self.usage.calendar)
-    }
-
-    /// Returns the job's zone if it follows from the columns, because neither the job, its source nor its windows
-    /// have one.
-    fn find_implied_zone(&self) -> Option<&Zone> {
+    /// Returns the job's zone if its results depend on it, and it follows from the columns, because neither the job,
+    /// its source nor its windows have one.
+    pub(super) fn find_implied_zone(&self) -> Option<&Zone> {
         let notation = &self.source.notation;
-        self.zone.as_ref().filter(|_| !notation.has_default_zone() && notation.window_zone.is_none())
+        if notation.has_default_zone() || notation.window_zone.is_some() {
+            return None;
+        }
+
+        // In UTC, the translation of SQL no longer shows which literals and daily windows would follow another zone.
+        let zone = self.zone.as_ref()?;
+        let has_days = self.aggregate.as_ref().is_some_and(|all| all.window.has_whole_days());
+        let may_follow = zone.is_utc() && (self.usage.time_literal || has_days);
+        (self.usage.calendar || may_follow).then_some(zone)
     }
 
     /// Returns a warning if the job's zone depends on which of its times are declared.
@@ -28,9 +31,7 @@ impl Job {
         let names: BTreeSet<String> =
             zones.map(|zone| zone.unwrap_or_else(Zone::utc).name().to_owned()).collect();
 
-        // Where several zones have left the job in UTC, SQL's literals no longer show that they would follow one.
-        let may_matter = self.usage.calendar || zone.is_utc();
-        (names.len() > 1 && may_matter).then(|| {
+        (names.len() > 1).then(|| {
             let names = Vec::from_iter(names).join(", ");
             format!(
                 "zone: the source's times are in several zones ({names}), but expressions read all days, hours and \
@@ -57,11 +58,49 @@ mod tests {
     const BERLIN: &str = ", zone = 'Europe/Berlin'";
     const NEW_YORK: &str = ", zone = 'America/New_York'";
 
+    fn parse(top: &str, placed: &str, shipped: &str, sql: &str) -> Job {
+        let text = format!(
+            "name = 'a'\n{top}\nsql = \"{sql}\"\nsink = {{ kind = 'files', path = '/out' }}\n\
+             [source]\nkind = 'files'\npath = '/in'\nevent_time.column = 'placed'\n\
+             columns = [{{ name = 'placed', type = 'time'{placed} }}, \
+             {{ name = 'shipped', type = 'time'{shipped} }}]"
+        );
+        Job::from_toml_str(&text).unwrap()
+    }
+
+    #[test]
+    fn only_windows_of_days_depend_on_the_zone() {
+        for (size, is_warned) in [("1 day", true), ("1 hour", false)] {
+            let sql = format!("SELECT count(*) FROM source GROUP BY time_bucket(INTERVAL '{size}', placed)");
+            assert_eq!(parse("", BERLIN, NEW_YORK, &sql).check_implied_zone().is_some(), is_warned, "{size}");
+        }
+    }
+
+    #[test]
+    fn an_update_is_refused_only_if_its_columns_move_a_zone_that_it_uses() {
+        let days = "SELECT placed::date AS x FROM source";
+        let recent = "SELECT placed FROM source WHERE placed > TIMESTAMP '2024-03-01'";
+        let copy = "SELECT placed FROM source";
+        for (old, new, is_refused) in [
+            (parse("", BERLIN, BERLIN, days), parse("", BERLIN, NEW_YORK, days), true),
+            (parse("", BERLIN, BERLIN, recent), parse("", BERLIN, NEW_YORK, recent), true),
+            (parse("", BERLIN, NEW_YORK, recent), parse("", BERLIN, BERLIN, recent), true),
+            (parse("", BERLIN, BERLIN, days), parse("", BERLIN, NEW_YORK, copy), false),
+            (parse("zone = 'Europe/Berlin'", "", "", days), parse("", "", "", days), false),
+        ] {
+            let conflict = new.find_zone_conflict(&Signature::of(&old));
+            assert_eq!(conflict.is_some(), is_refused, "{}{}", old.as_toml(), new.as_toml());
+        }
+    }
+
     #[test]
     fn a_zone_that_disagreeing_columns_imply_is_warned_of_and_planned() {
         for (top, placed, shipped, value, planned, is_warned) in [
             ("", BERLIN, NEW_YORK, "placed::date", Some("UTC"), true),
             ("", BERLIN, NEW_YORK, "placed > TIMESTAMP '2024-03-01'", Some("UTC"), true),
+            ("", BERLIN, NEW_YORK, "shipped - TIMESTAMP '2024-03-01'", Some("UTC"), true),
+            ("", BERLIN, NEW_YORK, "placed >= DATE '2024-03-01'", Some("UTC"), true),
+            ("", BERLIN, NEW_YORK, "shipped - placed", None, false),
             ("", "", NEW_YORK, "placed::date", Some("America/New_York"), true),
             ("", "", NEW_YORK, "placed", Some("America/New_York"), false),
             ("", BERLIN, BERLIN, "placed::date", Some("Europe/Berlin"), false),
@@ -70,13 +109,8 @@ mod tests {
             ("", "", "", "placed::date", Some("UTC"), false),
             ("", "", "", "placed", None, false),
         ] {
-            let text = format!(
-                "name = 'a'\n{top}\nsql = \"SELECT {value} AS x FROM source\"\n\
-                 sink = {{ kind = 'files', path = '/out' }}\n[source]\nkind = 'files'\npath = '/in'\n\
-                 columns = [{{ name = 'placed', type = 'time'{placed} }}, \
-                 {{ name = 'shipped', type = 'time'{shipped} }}]"
-            );
-            let job = Job::from_toml_str(&text).unwrap();
+            let job = parse(top, placed, shipped, &format!("SELECT {value} AS x FROM source"));
+            let text = job.as_toml();
 
             let step = job.steps().into_iter().find(|step| step.part == "zone").map(|step| step.text);
             assert_eq!(step, planned.map(|zone| format!("expressions use {zone}")), "{text}");

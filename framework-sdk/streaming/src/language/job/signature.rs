@@ -72,7 +72,8 @@ pub(crate) struct Signature {
     /// By the source's column. A difference here is worth a note, and is never a conflict.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     notation: BTreeMap<String, Fact>,
-    /// The zone of the expressions. `None` if they do not depend on it, and if release 0.4.0 wrote the signature.
+    /// The zone that the source's columns imply. `None` if the job names its zone or does not depend on it, and if
+    /// release 0.4.0 wrote the signature.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) zone: Option<String>,
     pub(crate) output: Vec<Column>,
@@ -127,7 +128,7 @@ impl Signature {
             is_stateful: job.has_keyed_state(),
             settings: BTreeMap::new(),
             notation: notation::describe_notation(&job.source),
-            zone: job.find_used_zone().map(|zone| zone.name().to_owned()),
+            zone: job.find_implied_zone().map(|zone| zone.name().to_owned()),
             output: job.output_columns(),
             selection: digest_selection(job),
             sink_key: job.sink.spec().key().to_vec(),

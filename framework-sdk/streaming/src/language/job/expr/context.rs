@@ -19,6 +19,8 @@ pub(crate) struct Usage {
     pub(crate) zone: bool,
     /// A day, an hour or a literal was read in the job's zone, even if that is UTC.
     pub(crate) calendar: bool,
+    /// A literal was read as a time, with or without an offset.
+    pub(crate) time_literal: bool,
     /// A column got more than six places.
     pub(crate) scale: bool,
     /// The mistakes in date patterns.

@@ -496,6 +496,8 @@ impl<'a> Parser<'a> {
 
         if literal.is_none() {
             self.position = start;
+        } else if kind.is_time() {
+            self.context.usage.borrow_mut().time_literal = true;
         }
         Ok(literal)
     }

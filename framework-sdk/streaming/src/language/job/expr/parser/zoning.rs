@@ -39,6 +39,7 @@ pub(super) fn resolve_local_literals(tokens: Vec<Token>, zone: Option<&Zone>) ->
 impl Parser<'_> {
     /// Returns a time literal, which is in the job's zone if it has no offset.
     pub(super) fn time_literal(&self, text: &str) -> ParseResult {
+        self.context.usage.borrow_mut().time_literal = true;
         let time = TypedTerm::time(text, self.rules)?;
         let zone = if lacks_offset(text) { self.context.use_zone(&Clock::Job) } else { None };
         Ok(from_wall_clock(time, zone))
@@ -217,6 +218,7 @@ impl Parser<'_> {
 
     /// Makes a date or a text literal without an offset a time in the job's zone.
     fn to_instant(&self, value: TypedTerm) -> ParseResult {
+        self.context.usage.borrow_mut().time_literal |= value.as_text_literal().is_some();
         let is_local = value.kind == Some(Type::Date) || value.as_text_literal().is_some_and(lacks_offset);
         if !is_local || self.context.use_zone(&Clock::Job).is_none() {
             return Ok(value);
