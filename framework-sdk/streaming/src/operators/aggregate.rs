@@ -7,7 +7,8 @@
 //! Hopping windows that overlap much are stored as panes (`sliding_windows.rs`). A pane ends with its last window.
 //!
 //! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
-//! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
+//! is its current value. A record is late there if it is more than the gap behind the watermark. Any other record may
+//! still belong to a session that has ended, so sessions are held for a second gap.
 //!
 //! A key is stored so that equal values, and only they, are identical: a computed decimal with 18 places, and an
 //! interval or JSON as its match key. One more accumulator keeps the first spelling of the latter, for the output.
@@ -108,6 +109,10 @@ pub(crate) struct Aggregator {
     precise_time: Option<PreciseTime>,
     /// In a running aggregate with expiry, how far a record may be ahead of the wall clock and keep its time.
     max_ahead_ms: Option<i64>,
+    /// In a running aggregate that expires in event time, how far a record may be behind the watermark.
+    max_behind_ms: Option<i64>,
+    /// Whether the sink keeps every row, so that the last value of a key before it expired replaces no newer one.
+    pub(super) appends_rows: bool,
     /// Set if the job sorts without aggregating.
     sorter: Option<Sorter>,
     ranker: Option<Arc<RecordRanker>>,
@@ -213,6 +218,13 @@ impl Aggregator {
             _ => None,
         };
 
+        let max_behind_ms = match spec.window {
+            Window::Running { expire_after_ms } if job.uses_watermark() && !job.writes_final_rows() => {
+                expire_after_ms
+            }
+            _ => None,
+        };
+
         Some(Self {
             windows: Windows::new(&spec, has_panes(job)),
             keys,
@@ -226,6 +238,8 @@ impl Aggregator {
             rules: job.rules,
             precise_time: PreciseTime::find(job, &spec),
             max_ahead_ms,
+            max_behind_ms,
+            appends_rows: job.sink.spec().key().is_empty(),
             sorter,
             ranker,
             ranked_columns: spec.list_ranked_columns().len(),
@@ -264,15 +278,22 @@ impl Aggregator {
     /// Returns the time from which a record keeps its key alive. One from a fast clock does so from the job's clock
     /// on, where it would otherwise make its key start again from zero.
     #[inline]
-    fn limit_to_clock(&self, event_ms: i64, clock_ms: Option<i64>) -> i64 {
+    fn limit_to_clock(&self, event_ms: i64, clock_ms: Option<i64>, watermark_ms: Option<i64>) -> i64 {
         match (self.max_ahead_ms, clock_ms) {
-            (Some(ahead_ms), Some(clock_ms)) if event_ms >= clock_ms.saturating_add(ahead_ms) => clock_ms,
+            (Some(ahead_ms), Some(clock_ms)) if event_ms >= clock_ms.saturating_add(ahead_ms) => {
+                clock_ms.max(watermark_ms.unwrap_or(clock_ms))
+            }
             _ => event_ms,
         }
     }
 
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.spec.window, Window::Running { .. })
+    }
+
+    /// Returns whether a group is emitted by each batch that changes it, instead of when its window closes.
+    pub(crate) fn emits_updates(&self) -> bool {
+        self.is_running() || self.spec.emits_updates
     }
 
     pub(crate) fn has_sessions(&self) -> bool {
@@ -314,7 +335,10 @@ impl Aggregator {
             Windows::Sliding(windows) => {
                 windows.find_open_pane(event_ms, Some(watermark_ms), recent).is_none()
             }
-            Windows::Sessions { .. } | Windows::Global => !self.is_running() && event_ms < watermark_ms,
+            Windows::Sessions { .. } if !self.is_running() => event_ms < watermark_ms,
+            Windows::Sessions { .. } | Windows::Global => {
+                self.max_behind_ms.is_some_and(|ms| event_ms.saturating_add(ms) < watermark_ms)
+            }
         }
     }
 
@@ -395,8 +419,7 @@ impl Aggregator {
             }
             _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => false,
             Windows::Global | Windows::Sessions { .. } => {
-                let event_ms = self.limit_to_clock(event_ms, groups.clock_ms);
-                let active_ms = watermark_ms.map_or(event_ms, |at| at.max(event_ms));
+                let active_ms = self.limit_to_clock(event_ms, groups.clock_ms, watermark_ms);
                 let start_ms = if self.has_sessions() { active_ms } else { 0 };
                 groups.add(iter::once(start_ms), keys, inputs, row, time)?
             }
@@ -415,8 +438,9 @@ impl Aggregator {
         }
     }
 
-    /// Returns the greatest [`Group::last_ms`] of a group that has ended at `watermark_ms`, if any can have.
+    /// Returns the greatest [`Group::last_ms`] of a group that no record can join at `watermark_ms`, if there is any.
     pub(crate) fn find_cutoff(&self, watermark_ms: i64) -> Option<i64> {
+        let watermark_ms = watermark_ms.saturating_sub(self.max_behind_ms.unwrap_or(0));
         let has_ended = |last_ms: &i64| self.end_of(*last_ms) <= watermark_ms;
         let mut cutoff_ms = Some(i64::MIN).filter(has_ended)?;
         for bit in (0..i64::BITS).rev() {
@@ -523,6 +547,7 @@ fn plan_sole_group() -> Aggregate {
     Aggregate {
         window: Window::Running { expire_after_ms: None },
         zone: None,
+        emits_updates: false,
         keys: Vec::new(),
         values: Vec::new(),
         selection: Selection::default(),

@@ -163,6 +163,24 @@ impl OutputOperators {
         GroupSelector { operators, output, best: Vec::new(), selected: Vec::new(), sorted }
     }
 
+    /// Returns how many groups of a partition `rank` keeps, if the job has that key.
+    pub(super) fn find_rank_limit(&self) -> Option<usize> {
+        self.ranker.as_ref().map(|ranker| usize::try_from(ranker.count).unwrap_or(usize::MAX))
+    }
+
+    /// Returns the partition in which `rank` would put a group, unless its expression fails.
+    pub(super) fn find_partition(&self, group: &[Value]) -> Option<Vec<Value>> {
+        self.ranker.as_ref()?.find_partition(group).ok()
+    }
+
+    /// Returns the key by which `rank` would sort a group, unless it does not pass `having` or an expression fails.
+    pub(super) fn find_sort_key(&self, group: &[Value]) -> Option<Vec<u8>> {
+        if self.having.as_ref().is_some_and(|having| !matches!(having.accepts(group), Ok(true))) {
+            return None;
+        }
+        self.ranker.as_ref()?.find_sort_key(group).ok()
+    }
+
     /// Computes the output row of a group into `row`, and returns whether it passes `filter`.
     fn select(&self, group: &[Value], row: &mut Vec<Value>) -> Result<bool, BadGroup> {
         if let Some(filter) = &self.filter

@@ -5,32 +5,19 @@
 
 use super::calendar_windows::CalendarWindows;
 use super::fixed_windows::{FixedWindows, RecentStart};
-use crate::language::job::{Correction, Job};
+use crate::language::job::Job;
 
-/// With fewer windows per record, a group for each of them costs less than the combining of panes.
-const MIN_WINDOWS_PER_RECORD: u64 = 4;
 /// Event times are limited to this, which leaves room for several of the longest windows before an overflow.
 const MAX_EVENT_MS: i64 = i64::MAX - (1 << 41);
 
 /// Returns the greatest number of groups that a row updates.
 pub(crate) fn count_groups_per_row(job: &Job) -> u64 {
-    if has_panes(job) { 1 } else { count_windows_per_record(job) }
+    if has_panes(job) { 1 } else { job.count_windows_per_record() }
 }
 
-/// Returns whether the groups of a job are panes. This is part of the state format, so it depends only on what a job
-/// with state cannot change.
+/// Returns whether the groups of a job are panes. A window that is emitted while it is open needs groups of its own.
 pub(super) fn has_panes(job: &Job) -> bool {
-    // Versions before 0.3.0 store and exchange windows. No process of theirs takes part in a job under later rules.
-    job.rules.applies(Correction::CompactState)
-        && count_windows_per_record(job) >= MIN_WINDOWS_PER_RECORD
-        // A job that sorts keeps its ended windows, to which a pane would add late records.
-        && job.order.is_none()
-        // The first spelling of a key goes by input order, which is unknown between panes.
-        && job.list_spelled_keys().is_empty()
-}
-
-fn count_windows_per_record(job: &Job) -> u64 {
-    job.aggregate.as_ref().map_or(1, |aggregate| aggregate.window.count_per_record())
+    job.allows_panes() && !job.has_updating_windows()
 }
 
 /// Hopping windows that are computed from panes. Windows and panes are identified by their starts.

@@ -134,7 +134,7 @@ impl ChangePlan {
             notes.extend(old.and_then(|old| describe_output_change(&job, &old.output, &signature.output)));
             if stored.rewrites_keys(&job, &signature) {
                 let note = "the rows of the aggregate change, so the next batch writes all its keys again; a key that \
-                            does not pass `having` keeps the row that the sink has";
+                            does not pass `having`, or a rank that is gone, keeps the row that the sink has";
                 notes.push(note.to_owned());
             }
             if signature.is_stateful && changes.contains(&OPERATORS) {

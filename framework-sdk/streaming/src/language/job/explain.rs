@@ -49,7 +49,8 @@ impl Job {
         }
 
         if let Some(aggregate) = &self.aggregate {
-            add("window", describe_window(aggregate, self.writes_final_rows()));
+            let emit = if aggregate.emits_updates { "; a group is emitted after each update" } else { "" };
+            add("window", describe_window(aggregate, self.writes_final_rows()) + emit);
             let values: Vec<String> = aggregate.values.iter().map(AggregateValue::describe).collect();
             let by =
                 if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
@@ -74,6 +75,9 @@ impl Job {
         }
 
         add("sink", self.sink.spec().describe(&self.sink));
+        if let Some(text) = self.describe_revisions() {
+            add("revisions", text.to_owned());
+        }
         for (part, text) in self.describe_output_schemas() {
             add(part, text);
         }

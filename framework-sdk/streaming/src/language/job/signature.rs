@@ -34,12 +34,14 @@ pub(crate) const OPERATORS: &str = "operators";
 const GENERATOR: &str = "source";
 const WATERMARK_DELAY: &str = "source.event_time.watermark_delay";
 const ROWS: &str = "operators (split, unnest, call)";
+const WINDOW: &str = "window";
+const EMIT: &str = "window.emit";
 const VALUES: &str = "aggregate.values";
 const KEYS: &str = "aggregate.keys";
 const DEDUPLICATION_KEYS: &str = "deduplicate.keys";
 
 /// The parts of the topology that [`Signature::of`] describes by their meaning. Any other part must stay as it is.
-const DESCRIBED_PARTS: [&str; 19] = [
+const DESCRIBED_PARTS: [&str; 20] = [
     "format",
     "generator",
     "kafka",
@@ -58,6 +60,7 @@ const DESCRIBED_PARTS: [&str; 19] = [
     "deduplicate",
     "zone",
     "expire_after_ms",
+    "emits_updates",
     "decoding",
 ];
 
@@ -77,8 +80,8 @@ pub(crate) struct Signature {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) zone: Option<String>,
     pub(crate) output: Vec<Column>,
-    /// A digest of the expressions that turn the groups of a running aggregate into rows. `None` for other jobs, and
-    /// if release 0.3.0 wrote the signature.
+    /// A digest of the expressions that turn groups into rows, in a running aggregate or with updating windows. `None`
+    /// for other jobs, and if release 0.3.0 wrote the signature.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     selection: Option<String>,
     /// The output columns by which the sink identifies a row.
@@ -212,6 +215,10 @@ impl Signature {
         }
         if let Some(aggregate) = &job.aggregate {
             self.add_aggregate(aggregate, lineage);
+            // Other windows have the same state with and without updates.
+            if aggregate.emits_updates && job.allows_panes() {
+                self.add(EMIT, Fact::named("updates"));
+            }
         } else if let Some(order) = &job.order {
             // The state holds whole rows.
             for column in job.pipeline_columns() {
@@ -236,7 +243,7 @@ impl Signature {
             }
             window => {
                 let identity = to_json(&window) + &to_json(&aggregate.zone);
-                self.add("window", Fact::new(&identity, describe_window(aggregate, false)));
+                self.add(WINDOW, Fact::new(&identity, describe_window(aggregate, false)));
             }
         }
 
@@ -267,10 +274,12 @@ impl Signature {
         }
     }
 
-    /// Returns whether `new` is a running aggregate that would write another row for a group that this one has written.
+    /// Returns whether `new` emits updates, and would have written another row for an open group than this one has.
     pub(crate) fn has_other_rows(&self, new: &Self) -> bool {
+        // Windows without a selection have written no open group.
+        let is_known = self.selection.is_some() || self.settings.contains_key(WINDOW);
         new.selection.is_some()
-            && ((self.selection.is_some() && self.selection != new.selection)
+            && ((is_known && self.selection != new.selection)
                 || self.output != new.output
                 || self.sink_key != new.sink_key
                 || self.delete_when != new.delete_when)
@@ -279,7 +288,7 @@ impl Signature {
     /// Returns whether this may be the signature of a running aggregate that lacks its selection.
     pub(crate) fn lacks_selection(&self) -> bool {
         let has = |key| self.settings.contains_key(key);
-        self.selection.is_none() && (has(KEYS) || has(VALUES)) && !has("window")
+        self.selection.is_none() && (has(KEYS) || has(VALUES)) && !has(WINDOW)
     }
 
     /// Takes the selection from another signature of the same job, if this one has none.
@@ -328,7 +337,8 @@ impl Signature {
 
 /// Identifies the selection by its trees, which include the zone and not the spelling.
 fn digest_selection(job: &Job) -> Option<String> {
-    let aggregate = job.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }))?;
+    let has_updates = |all: &&Aggregate| all.emits_updates || matches!(all.window, Window::Running { .. });
+    let aggregate = job.aggregate.as_ref().filter(has_updates)?;
     let columns = aggregate.group_columns(job.pipeline_columns());
     let context = job.output_context();
     let parse = |text: &String| parse_term(text, &columns, &context).ok();
@@ -336,7 +346,11 @@ fn digest_selection(job: &Job) -> Option<String> {
     let texts = &aggregate.selection.expressions;
     let conditions: Vec<_> = texts.having.iter().chain(&texts.filter).map(parse).collect();
     let outputs: Vec<_> = texts.select.iter().map(|(_, text)| parse(text)).collect();
-    Some(Fact::named(&to_json(&(conditions, outputs))).digest)
+    let mut identity = to_json(&(conditions, outputs));
+    if let Some(rank) = aggregate.rank.as_ref().filter(|_| job.revises_rows()) {
+        identity += &to_json(&(&rank.ranking, &rank.partition));
+    }
+    Some(Fact::named(&identity).digest)
 }
 
 fn describe_operators(job: &Job) -> String {

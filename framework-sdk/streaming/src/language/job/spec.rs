@@ -261,11 +261,7 @@ impl Job {
     pub(super) fn find_default_late_bound(&self) -> Option<u64> {
         let time = self.source.event_time.as_ref()?;
         let has_default = !time.has_on_late && time.on_late == OnLate::Drop;
-        let has_windows =
-            self.aggregate.as_ref().is_some_and(|all| !matches!(all.window, Window::Running { .. }));
-        let can_be_late =
-            has_windows || self.deduplicate.as_ref().is_some_and(|spec| spec.within_ms.is_some());
-        (has_default && can_be_late).then_some(time.max_late_bytes)
+        (has_default && self.has_timed_state()).then_some(time.max_late_bytes)
     }
 
     /// Returns whether late records become dead letters.

@@ -50,6 +50,8 @@ struct Topology<'a> {
     order: Option<&'a Order>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rows: Option<&'a super::TopRecords>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    emits_updates: bool,
     /// The result of [`describe_decoding`] for each column that has one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     decoding: BTreeMap<&'a str, String>,
@@ -199,6 +201,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
         expire_after_ms,
         order: job.order.as_ref(),
         rows: job.aggregate.as_ref().and_then(|a| a.rows.as_deref()),
+        emits_updates: job.has_updating_windows(),
         decoding: (source.columns.iter().enumerate())
             .filter_map(|(index, column)| Some((column.name.as_str(), describe_decoding(source, index)?)))
             .collect(),

@@ -48,6 +48,7 @@ pub(super) fn plan(
     ordering: Ordering,
     input: Relation,
     is_finite: bool,
+    emits_changes: bool,
 ) -> Result<Relation, JobError> {
     if let Some(output) = &input.output {
         return Err(output.reject("GROUP BY"));
@@ -64,8 +65,8 @@ pub(super) fn plan(
         select.having.as_ref().map(|condition| columns.rebase(&binder.bind(condition)?, Some(items)));
     let having = having.transpose()?;
 
-    // What `aggregate.top` can express keeps that translation.
-    let is_numbered = items.iter().any(|item| item.value.has_row_number());
+    // What `aggregate.top` can express keeps that translation, unless its rows would change.
+    let is_numbered = emits_changes || items.iter().any(|item| item.value.has_row_number());
     let mut top = None;
     let mut qualify = None;
     if let Some(condition) = &select.qualify {

@@ -14,6 +14,7 @@
 //! row_number.rs  row_number() OVER (…), and the conditions that limit it
 //! top_records.rs the SELECT that ranks records
 //! time_bucket.rs time_bucket as a window
+//! emit.rs        EMIT CHANGES
 //! order.rs       ORDER BY, LIMIT and OFFSET
 //! output.rs      the queries that follow an aggregation or a sort
 //! names.rs       the names of columns without AS
@@ -32,6 +33,7 @@ mod bind;
 mod bind_aggregate;
 mod bind_operator;
 mod bound_expr;
+mod emit;
 mod from;
 mod grouping;
 mod idioms;
@@ -97,7 +99,8 @@ pub fn job(text: &str) -> Result<Job, JobError> {
 fn build_job(description: Table, sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Job, JobError> {
     let declared_zone = description.get("zone").and_then(Value::as_str).and_then(Zone::from_name);
     let declared_zone = declared_zone.as_ref().filter(|zone| !zone.is_utc());
-    let options = Options { json_cast, has_zone: declared_zone.is_some(), declared_zone };
+    let options =
+        Options { json_cast, has_zone: declared_zone.is_some(), declared_zone, emits_changes: false };
 
     // The zone may be that of the statement's window, and is then known only after a translation.
     let job = translate_job(description.clone(), sql, inputs, options)?;

@@ -165,7 +165,7 @@ impl Output {
         if aggregation.job_keys.contains_key("window") {
             partition.retain(|key| key.as_field().is_none_or(|index| index >= BOUNDS.len()));
             if partition.len() == number.partition.len() {
-                let reason = "each window is ranked when it closes; add window_start to PARTITION BY, or in a finite \
+                let reason = "each window is ranked by itself; add window_start to PARTITION BY, or in a finite \
                               job, group by date_trunc(…)";
                 return Err(unsupported("row_number", reason));
             }

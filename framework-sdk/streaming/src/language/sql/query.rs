@@ -92,7 +92,11 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn plan_statement(mut self, query: &Query) -> Result<Table, JobError> {
-        self.plan_query(query, Level::Outermost, Trailer::default())?.into_job_keys()
+        let mut keys = self.plan_query(query, Level::Outermost, Trailer::default())?.into_job_keys()?;
+        if self.options.emits_changes {
+            super::emit::add_to(&mut keys);
+        }
+        Ok(keys)
     }
 
     pub(super) fn plan_subquery(&mut self, query: &Query) -> Result<Relation, JobError> {
@@ -201,7 +205,7 @@ impl<'a> Planner<'a> {
         let order_by = if is_finite { trailer.order_by } else { None };
         if is_grouped(select, &items, &relation)? {
             let ordering = Ordering::bind(order_by, trailer.range, &relation, &items)?;
-            return grouping::plan(select, &items, ordering, relation, is_finite);
+            return grouping::plan(select, &items, ordering, relation, is_finite, self.options.emits_changes);
         }
 
         if select.having.is_some() {

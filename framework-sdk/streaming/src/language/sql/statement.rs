@@ -65,6 +65,8 @@ pub(super) struct Options<'a> {
     pub(super) has_zone: bool,
     /// The key `zone`, unless it is UTC.
     pub(super) declared_zone: Option<&'a Zone>,
+    /// The statement ends with `EMIT CHANGES`. Only [`translate`] sets it.
+    pub(super) emits_changes: bool,
 }
 
 /// Returns the job keys that `sql` stands for.
@@ -74,7 +76,9 @@ pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options<'_>) -> Res
         if let Some(budget) = &budget {
             budget.install();
         }
-        match parse(sql, options.json_cast)?.as_slice() {
+        let (statements, emits_changes) = parse(sql, options.json_cast)?;
+        let options = Options { emits_changes, ..options };
+        match statements.as_slice() {
             [Statement::Query(query)] => Planner::new(inputs, options)?.plan_statement(query),
             _ => Err(invalid(foreign::STATEMENT_HINT)),
         }
@@ -89,7 +93,8 @@ pub(super) fn translate(sql: &str, inputs: &Inputs, options: Options<'_>) -> Res
     })
 }
 
-fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
+/// Also returns whether the text ends with `EMIT CHANGES`.
+fn parse(sql: &str, json_cast: JsonCast) -> Result<(Vec<Statement>, bool), JobError> {
     if sql.trim().len() > MAX_STATEMENT_BYTES {
         return Err(invalid(format!("the statement is longer than {MAX_STATEMENT_BYTES} bytes")));
     }
@@ -105,9 +110,10 @@ fn parse(sql: &str, json_cast: JsonCast) -> Result<Vec<Statement>, JobError> {
         replace_json_casts(&mut tokens);
     }
 
+    let emits_changes = super::emit::take_clause(&mut tokens);
     let mut parser =
         Parser::new(&dialect).with_recursion_limit(MAX_NESTING).with_tokens_with_locations(tokens);
-    parser.parse_statements().map_err(|error| match error {
+    parser.parse_statements().map(|statements| (statements, emits_changes)).map_err(|error| match error {
         ParserError::RecursionLimitExceeded => {
             invalid(format!("the statement is nested deeper than {MAX_NESTING} levels"))
         }

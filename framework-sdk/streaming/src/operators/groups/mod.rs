@@ -27,6 +27,7 @@ use hashbrown::HashTable;
 pub(crate) use self::distinct::DistinctValues;
 pub(crate) use self::layout::{GroupLayout, InputColumns, StoredGroup};
 pub(crate) use self::order::merge_sorted;
+pub(super) use self::order::write_normalized_key;
 pub(crate) use self::pane_queues::PaneQueues;
 pub(crate) use self::records::{Group, GroupId};
 use self::records::{Records, Status};
@@ -288,8 +289,8 @@ impl GroupTable {
         }
     }
 
-    /// Returns the current group of each key that was updated since the last call.
-    pub(crate) fn take_updated(&mut self, confirmed_ms: i64) -> Vec<GroupId> {
+    /// Returns the groups that were updated since the last call. For sessions, see [`Self::select_current_sessions`].
+    pub(crate) fn take_updated(&mut self, confirmed_ms: i64, keeps_earlier: bool) -> Vec<GroupId> {
         let mut ids = std::mem::take(&mut self.updated);
         // A session that was merged into another is represented by that one.
         ids.retain(|id| self.records.has_status(*id, Status::Updated));
@@ -298,7 +299,7 @@ impl GroupTable {
         }
 
         if self.layout.has_sessions {
-            self.select_current_sessions(&mut ids, confirmed_ms);
+            self.select_current_sessions(&mut ids, confirmed_ms, keeps_earlier);
         }
         ids
     }
@@ -356,6 +357,16 @@ impl GroupTable {
         self.records.cells(id).external.fill(Accumulator::Count(0));
         self.records.set_status(id, Status::Removed);
         self.removed += 1;
+    }
+
+    pub(super) fn get(&self, id: GroupId) -> Group<'_> {
+        self.records.get(id)
+    }
+
+    /// Returns the group with this start and packed key, in a table without sessions.
+    pub(super) fn find(&self, start_ms: i64, key: &[u8]) -> Option<GroupId> {
+        let hash = self.hash(start_ms, key);
+        self.windows.find(hash, |id| self.records.has_identity(*id, start_ms, key)).copied()
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = Group<'_>> {

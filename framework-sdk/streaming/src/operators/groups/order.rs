@@ -64,7 +64,7 @@ impl GroupTable {
 }
 
 /// Appends the normalized form of a packed key.
-pub(super) fn write_normalized_key(key: &[u8], out: &mut Vec<u8>) {
+pub(in crate::operators) fn write_normalized_key(key: &[u8], out: &mut Vec<u8>) {
     let mut reader = Reader(key);
     while let (Some(tag), Some(value)) = (reader.0.first(), reader.read_value()) {
         out.push(*tag);

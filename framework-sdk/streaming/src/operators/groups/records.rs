@@ -41,7 +41,7 @@ pub(crate) struct Group<'a> {
     pub(crate) start_ms: i64,
     /// The time that determines the end: that of a session's last record, or else the window start.
     pub(crate) last_ms: i64,
-    pub(super) key: &'a [u8],
+    pub(in crate::operators) key: &'a [u8],
     pub(super) inline: &'a [u8],
     pub(super) external: &'a [Accumulator],
 }

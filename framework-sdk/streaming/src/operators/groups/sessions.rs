@@ -68,8 +68,17 @@ impl GroupTable {
     }
 
     /// Replaces updated sessions by the current session of each of their keys. That is the latest one, except that one
-    /// which starts after `confirmed_ms` may be an outlier's, and counts only if no other is updated.
-    pub(super) fn select_current_sessions(&self, ids: &mut Vec<GroupId>, confirmed_ms: i64) {
+    /// which starts after `confirmed_ms` may be an outlier's, and counts only if no other is updated. With
+    /// `keeps_earlier`, the updated sessions before the current one stay too.
+    pub(super) fn select_current_sessions(
+        &self,
+        ids: &mut Vec<GroupId>,
+        confirmed_ms: i64,
+        keeps_earlier: bool,
+    ) {
+        let is_kept = |id: &GroupId| keeps_earlier && self.records.identity(*id).0 <= confirmed_ms;
+        let earlier: Vec<GroupId> = ids.iter().copied().filter(is_kept).collect();
+
         let mut has_unconfirmed = false;
         for id in ids.iter_mut() {
             let (start_ms, key) = self.records.identity(*id);
@@ -84,6 +93,8 @@ impl GroupTable {
             });
             ids.dedup_by_key(|id| self.records.identity(*id).1);
         }
+
+        ids.extend(earlier);
         ids.sort_unstable();
         ids.dedup();
     }

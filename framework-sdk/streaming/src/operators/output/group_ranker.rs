@@ -10,7 +10,7 @@ use crate::operators::sort::{TopRows, write_normalized};
 
 #[derive(Clone)]
 pub(super) struct GroupRanker {
-    count: u64,
+    pub(super) count: u64,
     partition: Vec<Operand>,
     by: Vec<(Operand, SortKey)>,
     /// The number of a group's first columns that identify its window.
@@ -66,19 +66,29 @@ impl GroupRanker {
         group.starts_with(&self.window)
     }
 
-    /// Adds a group. Before one of another window, call [`Self::take_rows`].
-    pub(super) fn add(&mut self, group: &[Value]) -> Result<(), EvalError> {
+    pub(super) fn find_partition(&self, group: &[Value]) -> Result<Vec<Value>, EvalError> {
         let mut partition = Vec::new();
         for operand in &self.partition {
             partition.extend(operand.evaluate(group)?.map(|value| value.to_match_key().into_owned()));
         }
+        Ok(partition)
+    }
 
+    /// Returns the normalized sort key of a group. The least ranks first.
+    pub(super) fn find_sort_key(&self, group: &[Value]) -> Result<Vec<u8>, EvalError> {
         let mut key = Vec::new();
         for (operand, sort_key) in &self.by {
             for value in operand.evaluate(group)? {
                 write_normalized(&value, sort_key, &mut key);
             }
         }
+        Ok(key)
+    }
+
+    /// Adds a group. Before one of another window, call [`Self::take_rows`].
+    pub(super) fn add(&mut self, group: &[Value]) -> Result<(), EvalError> {
+        let partition = self.find_partition(group)?;
+        let key = self.find_sort_key(group)?;
 
         group[..self.bounds].clone_into(&mut self.window);
         let top = self.best.entry(partition).or_insert_with(|| TopRows::new(self.count, Ties::First));

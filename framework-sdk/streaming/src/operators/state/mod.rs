@@ -5,9 +5,13 @@
 //! While a job *withholds* its rows, no group is emitted, closed or expired. Expiry is stored as sessions, so their gap
 //! is then endless, which gives each key one group.
 
+mod leaderboards;
 pub(crate) mod parallel;
 mod sliding;
 
+use std::collections::BTreeSet;
+
+use self::leaderboards::Leaderboards;
 use super::groups::PaneQueues;
 use super::{
     Aggregator, Deduplicator, Duplicates, GroupId, GroupLayout, GroupTable, NumberedKey, Overflow, SeenKey,
@@ -41,6 +45,8 @@ pub(crate) struct KeyedState {
     shards: Vec<ShardContent>,
     /// Empty in a job without panes.
     pane_queues: PaneQueues,
+    /// Empty unless the job ranks groups while they change.
+    leaderboards: Leaderboards,
     /// The watermark that the state was last advanced to.
     watermark_ms: Option<i64>,
     /// Later event times may be those of outliers.
@@ -62,6 +68,7 @@ impl KeyedState {
             operators,
             shards,
             pane_queues: PaneQueues::default(),
+            leaderboards: Leaderboards::default(),
             watermark_ms,
             confirmed_ms: i64::MAX,
         };
@@ -102,9 +109,9 @@ impl KeyedState {
         Ok(if self.is_running() { 0 } else { windows })
     }
 
-    /// Makes the next [`Self::advance`] of a running aggregate emit every key. Withheld rows are all emitted anyway.
+    /// Makes the next [`Self::advance`] emit every group, if it emits updates. Withheld rows are all emitted anyway.
     pub(crate) fn mark_all_updated(&mut self) {
-        if self.is_running() && !self.operators.withholds_rows {
+        if self.tracks_updates() {
             self.shards.iter_mut().for_each(|shard| shard.groups.mark_all_updated());
         }
     }
@@ -206,20 +213,22 @@ impl KeyedState {
     }
 
     /// Removes the state that has ended at the watermark, and returns the number of windows closed. Passes their rows
-    /// to `emit` in output order, or for a running aggregate, the rows of the keys updated since the last call.
+    /// to `emit` in output order, or in a job that emits updates, the rows that have changed since the last call.
     pub(crate) fn advance<E>(
         &mut self,
         watermark_ms: Option<i64>,
         emit: impl FnMut(&[Value]) -> Result<(), E>,
         to_error: fn(Overflow) -> E,
     ) -> Result<u64, E> {
-        if self.is_running() {
-            let mut updated: Vec<_> =
-                self.shards.iter_mut().map(|shard| shard.groups.take_updated(self.confirmed_ms)).collect();
+        if self.tracks_updates() {
+            let mut updated = self.take_updated().map_err(to_error)?;
             self.emit_sorted(&mut updated, emit, to_error)?;
-            // A running aggregate was emitted when it was last updated, so it expires without a row.
-            self.expire(watermark_ms);
-            return Ok(0);
+
+            // A group was emitted when it was last updated, so it ends without a row.
+            let closed = self.take_closed(watermark_ms);
+            let windows = self.count_windows(&closed);
+            self.remove(&closed);
+            return Ok(windows);
         }
 
         if self.layout().has_panes {
@@ -274,8 +283,36 @@ impl KeyedState {
         self.operators.aggregator.as_ref()?.find_cutoff(self.watermark_ms?)
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    /// Returns whether [`Self::advance`] emits the groups that merges have changed.
+    pub(crate) fn tracks_updates(&self) -> bool {
+        !self.operators.withholds_rows
+            && self.operators.aggregator.as_ref().is_some_and(Aggregator::emits_updates)
+    }
+
+    fn is_running(&self) -> bool {
         self.operators.aggregator.as_ref().is_some_and(|aggregator| aggregator.is_running())
+    }
+
+    /// Returns the groups of each shard whose rows may have changed since the last call.
+    fn take_updated(&mut self) -> Result<Vec<Vec<GroupId>>, Overflow> {
+        let Some(aggregator) = &self.operators.aggregator else { return Ok(Vec::new()) };
+        let take =
+            |shard: &mut ShardContent| shard.groups.take_updated(self.confirmed_ms, aggregator.appends_rows);
+        let updated = self.shards.iter_mut().map(take).collect();
+        self.leaderboards.update(aggregator, &self.shards, updated)
+    }
+
+    /// Returns the number of tumbling or hopping windows that these groups of each shard are in.
+    fn count_windows(&self, ids: &[Vec<GroupId>]) -> u64 {
+        if self.is_running() {
+            return 0;
+        }
+
+        let mut starts = BTreeSet::new();
+        for (shard, ids) in self.shards.iter().zip(ids) {
+            starts.extend(ids.iter().map(|id| shard.groups.get(*id).start_ms));
+        }
+        starts.len() as u64
     }
 
     /// Sets the watermark, forgets expired seen keys, and returns the groups of each shard that have ended.
@@ -290,6 +327,7 @@ impl KeyedState {
         }
 
         let Some(cutoff_ms) = self.find_cutoff() else { return Vec::new() };
+        self.leaderboards.remove_closed(cutoff_ms);
         self.shards.iter_mut().map(|shard| shard.groups.take_closed(cutoff_ms)).collect()
     }
 

@@ -31,8 +31,8 @@ pub(crate) struct Merger {
 }
 
 impl Merger {
-    /// Merges `results` into `shards`, advances the watermark, and stages the rows of closed windows and of updated
-    /// running aggregates. A job that writes final rows stages all of them at the end of its input.
+    /// Merges `results` into `shards`, advances the watermark, and stages the rows of closed windows or of updated
+    /// groups. A job that writes final rows stages all of them at the end of its input.
     pub(super) fn merge(
         &self,
         shards: &mut ShardedState,

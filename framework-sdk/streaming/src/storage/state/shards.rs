@@ -77,8 +77,7 @@ impl ShardedState {
     pub(crate) fn add_with_crc(&mut self, reference: &FileRef, crc: Option<u32>) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());
         let content = read_with_crc(&self.dir, reference, crc)?;
-        let tracks_updates = self.memory.is_running() && !self.operators().withholds_rows;
-        self.merge_file(reference, &content, &[], tracks_updates)
+        self.merge_file(reference, &content, &[], self.memory.tracks_updates())
     }
 
     /// See [`KeyedState::deduplicate`]. The kept keys must be passed to [`Self::store_keys`] before the state is saved.

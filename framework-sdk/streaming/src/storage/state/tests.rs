@@ -3,6 +3,7 @@
 
 mod concatenation;
 mod panes;
+mod updates;
 
 use std::collections::BTreeMap;
 

@@ -100,7 +100,7 @@ impl SinkConnector for KafkaTarget {
             marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             marker_risk: None,
             target: self.clone(),
-            ranked_key_error: job.aggregate.as_ref().and_then(|all| all.check_ranked_key(&self.key)),
+            ranked_key_error: job.check_sink_key(&self.key),
             columns: OutputHeader::list_value_columns(&self.headers, &job.output_columns()),
             avro: None,
             staging: files.staging().clone(),

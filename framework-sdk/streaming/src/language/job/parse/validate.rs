@@ -70,8 +70,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
         return Err(JobError::single("sink.path", message.to_owned()));
     }
     if problems.is_empty()
-        && let Some(aggregate) = &job.aggregate
-        && let Some(message) = aggregate.check_ranked_key(job.list_sink_key())
+        && let Some(message) = job.check_sink_key(job.list_sink_key())
     {
         return Err(JobError::single("sink.key", message));
     }

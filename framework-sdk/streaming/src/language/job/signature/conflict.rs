@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::{
-    DEDUPLICATION_KEYS, Fact, GENERATOR, KEYS, OPERATORS, ROWS, SINK_FORMAT, SINK_KIND, SOURCE_COLUMNS,
+    DEDUPLICATION_KEYS, EMIT, Fact, GENERATOR, KEYS, OPERATORS, ROWS, SINK_FORMAT, SINK_KIND, SOURCE_COLUMNS,
     SOURCE_KIND, SOURCE_TOPIC, Signature, VALUES, WATERMARK_DELAY,
 };
 
@@ -34,6 +34,7 @@ impl Conflict {
             DEDUPLICATION_KEYS => {
                 "the new keys of earlier records are unknown, so their duplicates would pass"
             }
+            EMIT => "windows that overlap this much are stored in another layout if they emit updates",
             ROWS => "the state has counted other rows",
             _ => "the state was built with the old value",
         };

@@ -8,7 +8,7 @@ use tepui_job_file::keys::{Key, KeyGroup};
 use super::output_columns;
 use super::selection::ranking::{TopGroups, TopRecords};
 use super::selection::{self, Selection};
-use super::window::{MAX_GROUPS_PER_RECORD, MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
+use super::window::{EMIT, MAX_GROUPS_PER_RECORD, MAX_WINDOW, MIN_WINDOW, Window, millis, read_window};
 use crate::language::job::expr;
 use crate::language::job::parse::section::Section;
 use crate::language::time::Zone;
@@ -48,6 +48,8 @@ pub struct Aggregate {
     pub window: Window,
     /// Time zone of calendar windows. `None` means UTC.
     pub zone: Option<Zone>,
+    /// The key `window.emit`: whether the groups of a window are written whenever they change, and not when it closes.
+    pub emits_updates: bool,
     pub keys: Vec<String>,
     pub values: Vec<AggregateValue>,
     pub selection: Selection,
@@ -299,7 +301,9 @@ pub(crate) fn read_aggregate(
         root.report("source.event_time", "missing: windows need an event-time column");
     }
 
-    let window = has_window.then(|| root.section("window", |s| read_window(s, declared_zone)));
+    let read = |s: &mut Section<'_>| (read_window(s, declared_zone), s.choice("emit", &EMIT));
+    let (window, emits_updates) = has_window.then(|| root.section("window", read)).unzip();
+    let emits_updates = emits_updates.unwrap_or(false);
     let aggregate = root.section("aggregate", |s| {
         let expire_after_ms = s.optional_duration("expire_after").map(millis);
         if has_window && expire_after_ms.is_some() {
@@ -320,8 +324,16 @@ pub(crate) fn read_aggregate(
             s.report("values", "must list at least one value");
         }
 
-        let mut all =
-            Aggregate { window, zone, keys, values, selection: Selection::default(), rows, rank: None };
+        let mut all = Aggregate {
+            window,
+            zone,
+            emits_updates,
+            keys,
+            values,
+            selection: Selection::default(),
+            rows,
+            rank: None,
+        };
         context.pass_aggregate(&all);
         if s.has("rank") {
             let unranked = all.group_columns(columns.to_vec());
@@ -334,10 +346,15 @@ pub(crate) fn read_aggregate(
             s.report("values", format!("output column `{name}` is defined twice"));
         }
         all.selection = Selection::read(s, &output, window, context);
-        all.check_ranking(s, output.len(), has_final_rows);
+        let is_updated = emits_updates || (!has_window && !has_final_rows);
+        all.check_ranking(s, output.len(), is_updated);
+        if is_updated {
+            all.check_live_ranking(s, &output, context);
+        }
         all
     });
 
+    aggregate.check_emit(root);
     check_groups_per_record(root, &aggregate, columns);
     Some(aggregate)
 }
@@ -347,10 +364,11 @@ fn check_groups_per_record(root: &mut Section<'_>, aggregate: &Aggregate, column
     let windows = aggregate.window.count_per_record();
     let is_spelled_key =
         |column: &Column| column.kind.has_spellings() && aggregate.keys.contains(&column.name);
-    if windows > MAX_GROUPS_PER_RECORD && (root.has("order") || columns.iter().any(is_spelled_key)) {
+    let lacks_panes = aggregate.emits_updates || root.has("order") || columns.iter().any(is_spelled_key);
+    if windows > MAX_GROUPS_PER_RECORD && lacks_panes {
         let message = format!(
             "each record would be in {windows} windows, at most {MAX_GROUPS_PER_RECORD} are allowed in a job that \
-             sorts or has an `interval` or `json` key; increase `every` or reduce `size`"
+             emits updates, sorts or has an `interval` or `json` key; increase `every` or reduce `size`"
         );
         root.report("window.every", message);
     }

@@ -4,6 +4,7 @@
 
 pub(in crate::language::job) mod order;
 pub(in crate::language::job) mod ranking;
+mod updates;
 mod warnings;
 
 use std::collections::BTreeSet;
@@ -125,22 +126,6 @@ impl Job {
             || (self.is_finite_without_windows() && self.rules.applies(Correction::FinalRows))
     }
 
-    /// Returns the output columns that identify a row which a later one can replace, as in a running aggregate.
-    pub(crate) fn list_updated_keys(&self) -> Option<Vec<usize>> {
-        let aggregate = self.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }))?;
-        let select = &aggregate.selection.expressions.select;
-        if self.writes_final_rows() {
-            return None;
-        }
-
-        let keys = aggregate.keys.iter().chain(aggregate.find_row_key());
-        if select.is_empty() {
-            let columns = self.output_columns();
-            return keys.map(|key| columns.iter().position(|column| column.name == *key)).collect();
-        }
-        keys.map(|key| select.iter().position(|(_, text)| *text == quote_name(key))).collect()
-    }
-
     /// Returns what an operator should know about the rows of a finite aggregation. `has_earlier_rows` says whether a
     /// batch before the last one has written any.
     pub(crate) fn describe_final_rows(&self, has_earlier_rows: bool) -> Vec<String> {
@@ -199,7 +184,8 @@ fn read_top(
         section.report("top", "cannot be combined with `session_gap`: each session is its own window");
     }
     if matches!(window, Window::Running { .. }) {
-        section.report("top", "needs a [window]: it ranks the groups of a window when that closes");
+        section
+            .report("top", "needs a [window]: it ranks the groups of a window when that closes; use `rank`");
     }
 
     section.section("top", |s| {

@@ -21,6 +21,7 @@ pub(super) const MAX_GROUPS_PER_RECORD: u64 = 1000;
 const TUMBLING: (&str, ()) = ("tumbling", ());
 const HOPPING: (&str, ()) = ("hopping", ());
 const SESSION: (&str, ()) = ("session", ());
+pub(super) const EMIT: [(&str, bool); 2] = [("final", false), ("updates", true)];
 const LENGTH: ValueType =
     ValueType::AnyOf(&[ValueType::Duration(MIN_WINDOW, MAX_WINDOW), ValueType::Syntax("months")]);
 
@@ -30,7 +31,7 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
         Key::new("size", LENGTH).about("Length of a tumbling or hopping window; at most 120 months"),
         Key::new("every", LENGTH).about(
             "Hop interval, of the same type as `size`: from a ten-thousandth of `size` to `size`; from a \
-             thousandth with `order`, or with an `interval` or `json` key",
+             thousandth with `order`, updates, or an `interval` or `json` key",
         ),
         Key::new("offset", ValueType::Syntax("duration")).default_note("`\"0s\"`").about(
             "Shift of the boundaries, such as `\"-8h\"`; at most `every` or else `size`, and 28 days for \
@@ -42,6 +43,10 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
         Key::choice("kind", &[TUMBLING, HOPPING, SESSION])
             .default_note("inferred")
             .about("{choices}; must agree with the other keys"),
+        Key::choice("emit", &EMIT).default("final").about(
+            "`\"updates\"` writes a group [whenever it changes](../streaming/jobs.md#windows-that-update). Not for \
+             sessions",
+        ),
     ],
     includes: &[],
 };

@@ -7,6 +7,7 @@ mod idioms;
 mod lookups;
 mod ranking;
 mod released;
+mod updates;
 
 use toml::Table;
 

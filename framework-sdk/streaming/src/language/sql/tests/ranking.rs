@@ -50,7 +50,11 @@ fn a_ranking_without_a_bound_or_with_retractions_is_refused() {
         ("SELECT # FROM source QUALIFY row_number() OVER () = 1", "only once"),
         ("SELECT * FROM (SELECT * FROM source QUALIFY # = 1) QUALIFY # = 1", "only once"),
         ("SELECT count(*) FROM (SELECT * FROM source QUALIFY # = 1)", "cannot follow the row_number()"),
-        ("SELECT carrier FROM source GROUP BY 1, time_hour QUALIFY # = 1", "complete at the same time"),
+        (
+            "SELECT carrier FROM source GROUP BY 1, session(time_hour, INTERVAL '1 hour')
+             QUALIFY row_number() OVER (PARTITION BY window_start, carrier ORDER BY count(*)) = 1",
+            "complete at the same time",
+        ),
         ("SELECT * FROM source QUALIFY row_number() OVER (ORDER BY proctime()) = 1", "event_time()"),
         (
             "SELECT row_number() OVER (PARTITION BY late, expire_after(INTERVAL '1 day')) AS n FROM source QUALIFY n < 3",

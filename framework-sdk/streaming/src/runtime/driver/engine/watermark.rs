@@ -263,13 +263,13 @@ impl<S, X, P> Engine<S, X, P> {
 
     /// Returns a note if all producers are idle, and only a later record can close the last windows.
     fn describe_open_windows(&self) -> Option<String> {
-        let has_windows = !self.shards.as_ref()?.operators().aggregator.as_ref()?.is_running();
+        let rows_wait = !self.shards.as_ref()?.operators().aggregator.as_ref()?.emits_updates();
         let is_idle = self.time.progress.reached_ms.is_none() && self.time.progress.closing_ms.is_some();
         let has_timeout = self.setup.job.source.event_time.as_ref()?.idle_timeout.is_some();
         let has_state = self.protocol.committed.state.files().next().is_some();
 
         let note = "the watermark waits for a later record; `source.event_time.idle_timeout` ends this wait";
-        (has_windows && is_idle && has_state && !has_timeout).then(|| note.to_owned())
+        (rows_wait && is_idle && has_state && !has_timeout).then(|| note.to_owned())
     }
 
     fn build_context<'p>(&self, position: &'p Position, clock_ms: i64, stamp: PlanStamp) -> BatchContext<'p> {

@@ -179,27 +179,21 @@ impl Aggregate {
         self.rows.iter().flat_map(|rows| rows.columns.iter().cloned()).chain(number).collect()
     }
 
-    /// Returns the row's number if a group has several rows, which only that tells apart.
-    pub(crate) fn find_row_key(&self) -> Option<&String> {
-        self.rows.as_ref().filter(|rows| rows.ranking.count > 1).map(|rows| &rows.ranking.number)
+    /// Returns the row's number if a partition has several rows, which only that tells apart.
+    pub(super) fn find_row_key(&self) -> Option<&String> {
+        self.ranking().filter(|ranking| ranking.count > 1).map(|ranking| &ranking.number)
     }
 
     /// Returns the error for a sink that keeps one row for each `sink_key`, if ranked rows could share one.
-    pub(crate) fn check_ranked_key(&self, sink_key: &[String]) -> Option<String> {
+    pub(super) fn check_ranked_key(&self, sink_key: &[String], is_updated: bool) -> Option<String> {
         let ranking = self.ranking()?;
-        if sink_key.is_empty() {
-            return None;
-        }
-
         let select = &self.selection.expressions.select;
-        let find_expression = |name: &String| {
-            let selected = select.iter().find(|(column, _)| column.name == *name);
-            selected.map_or_else(|| quote_name(name), |(_, text)| text.clone())
-        };
-        let present: Vec<String> = sink_key.iter().map(find_expression).collect();
+        let present: Vec<String> = sink_key.iter().map(|name| self.find_expression(name)).collect();
 
         let mut needed: Vec<String> = self.keys.iter().map(|key| quote_name(key)).collect();
-        let identifies_group = self.rank.is_some() && needed.iter().all(|key| present.contains(key));
+        // A group that has left the top would keep its row.
+        let identifies_group =
+            self.rank.is_some() && !is_updated && needed.iter().all(|key| present.contains(key));
         if !identifies_group {
             if let Some(rank) = &self.rank {
                 needed.clone_from(&rank.partition);
@@ -210,8 +204,8 @@ impl Aggregate {
         }
 
         // A sole row may replace that of the window before. Several would leave a mixture of windows.
-        let has_windows = !matches!(self.window, Window::Running { .. });
-        if has_windows && ranking.count > 1 && !present.contains(&quote_name("window_end")) {
+        let has_final_windows = !matches!(self.window, Window::Running { .. }) && !is_updated;
+        if has_final_windows && ranking.count > 1 && !present.contains(&quote_name("window_end")) {
             needed.push(quote_name("window_start"));
         }
 
@@ -231,10 +225,9 @@ impl Aggregate {
         })
     }
 
-    /// Refuses the rankings that would have to retract a row. A group has `width` columns, and without windows it is
-    /// written once if `has_final_rows`.
-    pub(crate) fn check_ranking(&self, section: &mut Section<'_>, width: usize, has_final_rows: bool) {
-        let is_updated = matches!(self.window, Window::Running { .. }) && !has_final_rows;
+    /// Refuses the rankings that would have to retract a row. A group has `width` columns, and is written again
+    /// after each change if it `is_updated`.
+    pub(crate) fn check_ranking(&self, section: &mut Section<'_>, width: usize, is_updated: bool) {
         let has_top = self.selection.top.is_some();
         if self.rows.is_some() && (!self.values.is_empty() || has_top || self.rank.is_some()) {
             section.report("rows", "cannot be combined with `values`, `top` or `rank`");
@@ -243,11 +236,11 @@ impl Aggregate {
         if is_updated && let Some(number) = self.find_row_key() {
             let select = &self.selection.expressions.select;
             if !select.is_empty() && select.iter().all(|(_, text)| *text != quote_name(number)) {
-                let message = "in an endless stream, a row replaces the earlier one with its key and number; select the \
-                               row's number too, or add a window";
-                section.report("rows", message);
+                let message = "a changed row replaces the earlier one with its partition and number; select the row's \
+                               number too, or write each window only when it closes";
+                section.report(if self.rank.is_some() { "rank" } else { "rows" }, message);
             }
-            if self.window != (Window::Running { expire_after_ms: None }) {
+            if self.rows.is_some() && matches!(self.window, Window::Running { expire_after_ms: Some(_) }) {
                 let message = "allows only one row for each key, because the further rows of an expired key would stay \
                                in the sink; use a window";
                 section.report("expire_after", message);
@@ -260,9 +253,9 @@ impl Aggregate {
         if has_top {
             section.report("rank", "cannot be combined with `top`");
         }
-        if is_updated || matches!(self.window, Window::Session { .. }) {
-            let message = "needs groups that are complete at the same time; use tumbling or hopping windows, or none \
-                           and `source.finite = true`";
+        if matches!(self.window, Window::Session { .. }) {
+            let message =
+                "needs groups that are complete at the same time; use tumbling or hopping windows, or none";
             section.report("rank", message);
         }
         if let Some(having) = &self.selection.having

@@ -11,7 +11,7 @@ const WEEK_MS: i64 = 7 * 86_400_000;
 const SEASONS_MS: [i64; 2] = [1_735_689_600_000, 1_751_328_000_000];
 
 /// Returns whether an expression has `name` as a whole word.
-fn mentions(expression: &str, name: &str) -> bool {
+pub(super) fn mentions(expression: &str, name: &str) -> bool {
     let is_word = |character: char| character.is_alphanumeric() || character == '_';
     let is_whole = |(at, _): (usize, &str)| {
         !expression[..at].ends_with(is_word) && !expression[at + name.len()..].starts_with(is_word)
@@ -98,7 +98,10 @@ impl Job {
         let aggregate = self.aggregate.as_ref()?;
         let having = aggregate.selection.having.as_ref()?;
         let is_running = matches!(aggregate.window, Window::Running { .. }) && !self.source.finite;
-        if !is_running || self.list_sink_key().is_empty() || stays_true(having, aggregate) {
+        if !(is_running || aggregate.emits_updates)
+            || self.list_sink_key().is_empty()
+            || stays_true(having, aggregate)
+        {
             return None;
         }
 
@@ -161,22 +164,23 @@ impl Job {
     }
 }
 
-/// Returns whether no further record can make `having` false for a group of a running aggregate. It may miss cases.
-fn stays_true(having: &Expr, aggregate: &Aggregate) -> bool {
+/// Returns whether no further record can make `having` false for a group. It may miss cases.
+pub(super) fn stays_true(having: &Expr, aggregate: &Aggregate) -> bool {
     use AggregateFunction::{Count, CountDistinct, Max, Min};
+    let first_value = aggregate.count_bounds() + aggregate.keys.len();
     match having {
         Expr::And(parts) | Expr::Or(parts) => parts.iter().all(|part| stays_true(part, aggregate)),
-        Expr::Compare { column, .. } | Expr::IsNull { column, .. } if *column < aggregate.keys.len() => true,
+        Expr::Compare { column, .. } | Expr::IsNull { column, .. } if *column < first_value => true,
         // An expired key starts again from zero.
         _ if matches!(aggregate.window, Window::Running { expire_after_ms: Some(_) }) => false,
         // Of a kept record, only the row's number stays the same.
-        Expr::Compare { column, .. } if aggregate.ranking().is_some() => {
-            column + 1 == aggregate.keys.len() + aggregate.list_ranked_columns().len()
+        Expr::Compare { column, .. } if aggregate.rows.is_some() => {
+            column + 1 == first_value + aggregate.list_ranked_columns().len()
         }
         Expr::Compare { column, operator, .. } => matches!(
-            (aggregate.values[column - aggregate.keys.len()].function, operator),
-            (Count | CountDistinct | Max, Operator::Greater | Operator::GreaterOrEqual)
-                | (Min, Operator::Less | Operator::LessOrEqual)
+            (aggregate.values.get(column - first_value).map(|value| value.function), operator),
+            (Some(Count | CountDistinct | Max), Operator::Greater | Operator::GreaterOrEqual)
+                | (Some(Min), Operator::Less | Operator::LessOrEqual)
         ),
         _ => false,
     }

@@ -22,6 +22,7 @@ mod stale_publisher;
 mod stateful;
 mod timing;
 mod unnest;
+mod updates;
 mod watermark;
 
 use std::collections::BTreeMap;

@@ -73,12 +73,11 @@ fn summarize(mut group: Vec<Record>) -> String {
     format!("{},{},{},{},{},{sum}", first.key, group.len(), ids.len(), first.seq, last.seq)
 }
 
-/// Splits the records of `key` into runs without a gap. Each record comes with the watermark of its batch.
+/// Splits the records of `key` into runs without a gap.
 fn split_runs(kept: &[(Record, i64)], key: u8, gap: i64) -> Vec<Vec<Record>> {
-    let mut own: Vec<_> =
-        kept.iter().filter(|(r, _)| r.key == key).map(|(r, at)| (r.hour.max(*at), *r)).collect();
-    own.sort_by_key(|(hour, _)| *hour);
-    own.chunk_by(|a, b| b.0 - a.0 < gap).map(|run| run.iter().map(|(_, r)| *r).collect()).collect()
+    let mut own: Vec<Record> = kept.iter().map(|(record, _)| *record).filter(|r| r.key == key).collect();
+    own.sort_by_key(|record| record.hour);
+    own.chunk_by(|a, b| b.hour - a.hour < gap).map(<[Record]>::to_vec).collect()
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -168,6 +167,7 @@ impl Workload {
             || match self.grouping {
                 Grouping::Days | Grouping::Hopping => self.open_windows(hour, watermark).is_empty(),
                 Grouping::Sessions => hour < watermark,
+                Grouping::Expiring => hour + GAP_HOURS < watermark,
                 _ => false,
             }
     }
@@ -220,7 +220,10 @@ impl Workload {
                     Some(_) => runs.iter().rfind(is_plausible),
                     None => runs.iter().rfind(is_updated),
                 };
-                outcome.rows.push(summarize(current.unwrap().clone()));
+                let current = current.unwrap();
+                let earlier = runs.iter().take_while(|run| run[0].seq != current[0].seq);
+                let written = earlier.filter(is_plausible).filter(is_updated).chain([current]);
+                outcome.rows.extend(written.cloned().map(summarize));
             }
         }
         match self.grouping {

@@ -3,7 +3,9 @@
 //! The output must equal a batch result over all records but those that are kept and counted as late. If no producer
 //! pauses for longer than the job waits, there must be none of those.
 
-use std::collections::{BTreeSet, VecDeque};
+mod updates;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::time::Duration;
@@ -51,6 +53,8 @@ enum Timing {
     Sparse,
     /// One is silent for longer than the job waits.
     Pausing,
+    /// Producers are steady, but some records are out of order: by less than the watermark's delay, or by more.
+    Straggling,
 }
 
 enum Transport {
@@ -79,6 +83,8 @@ fn generate(producer: i64, timing: Timing, rng: &mut SmallRng) -> VecDeque<Recor
             record.time_ms = wrong_times[rng.random_range(0..wrong_times.len())];
         } else if timing == Timing::Sparse && number % 5 != 0 {
             record.key = TEST_KEY;
+        } else if timing == Timing::Straggling && number % 4 == 3 {
+            record.time_ms -= rng.random_range(0..60_000);
         }
         records.push_back(record);
     }
@@ -89,11 +95,19 @@ struct Trial {
     seed: u64,
     timing: Timing,
     transport: Transport,
+    /// The keys of the job file that differ between the tests: the window, the ranking and the sink.
+    output_keys: String,
     dir: TempDir,
     register: MemoryRegister,
 }
 
 impl Trial {
+    fn new(seed: u64, timing: Timing, transport: Transport, output_keys: String) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("in")).unwrap();
+        Self { seed, timing, transport, output_keys, dir, register: MemoryRegister::default() }
+    }
+
     fn build_job(&self, is_finite: bool, rng: &mut SmallRng) -> Job {
         let source = match &self.transport {
             // A broker needs real time, on which no assertion may depend.
@@ -108,8 +122,8 @@ impl Trial {
                 .to_owned(),
             _ => "batch.interval_ms = 250\nsource.kind = 'files'\nsource.path = 'in'".to_owned(),
         };
-        let window =
-            ["size = '5s'", "session_gap = '2s'"][(self.seed as usize / 2 + self.timing as usize) % 2];
+        let delay = if self.timing == Timing::Straggling { "10s" } else { "0s" };
+        let output_keys = &self.output_keys;
 
         let text = format!(
             "name = 'timing'\nslots = {}\nbatch.max_records = {}\nbackpressure.enabled = false\n{source}
@@ -118,12 +132,11 @@ impl Trial {
                               {{ name = 't', type = 'int' }}]
             source.event_time.column = 't'
             source.event_time.format = 'unix_ms'
-            source.event_time.watermark_delay = '0s'
+            source.event_time.watermark_delay = '{delay}'
             operators = [{{ filter = 'key != {TEST_KEY}' }}]
-            window = {{ {window} }}
             aggregate.keys = ['key']
             aggregate.values = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'id', as = 'sum' }}]
-            sink = {{ kind = 'files', path = 'out', format = 'jsonl' }}
+            {output_keys}
             checkpoint = {{ path = 'state', shards = 1 }}",
             rng.random_range(1..4),
             [3, 8, 20, 500][rng.random_range(0..4)],
@@ -227,16 +240,40 @@ impl Trial {
         sums
     }
 
-    fn read_late_ids(&self) -> BTreeSet<i64> {
-        let mut ids = BTreeSet::new();
+    /// Returns the reason of each late record, by its ID.
+    fn read_late_records(&self) -> BTreeMap<i64, String> {
+        let mut late = BTreeMap::new();
         for file in fs::read_dir(self.dir.path().join("state/dead-letters")).into_iter().flatten() {
             for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
                 let letter: Value = serde_json::from_str(line).unwrap();
                 let record: Value = serde_json::from_str(letter["record"].as_str().unwrap()).unwrap();
-                assert!(ids.insert(record["id"].as_i64().unwrap()), "seed {}: {letter}", self.seed);
+                let reason = letter["reason"].as_str().unwrap().to_owned();
+                let earlier = late.insert(record["id"].as_i64().unwrap(), reason);
+                assert_eq!(earlier, None, "seed {}: {letter}", self.seed);
             }
         }
-        ids
+        late
+    }
+
+    /// Delivers all records while drivers die, and returns those that the job does not filter.
+    async fn run_live(&self, rng: &mut SmallRng) -> Vec<Record> {
+        let mut queues: Vec<_> =
+            (0..).take(PRODUCERS).map(|producer| generate(producer, self.timing, rng)).collect();
+        let records = queues.iter().flatten().filter(|record| record.key != TEST_KEY).copied().collect();
+        if self.timing == Timing::Replay {
+            for (producer, queue) in queues.iter_mut().enumerate() {
+                Box::pin(self.deliver(producer, 0, queue.drain(..).collect())).await;
+            }
+        }
+
+        let drivers = Box::pin(self.run_drivers(SmallRng::from_rng(rng)));
+        let feeding = Box::pin(self.feed(queues, SmallRng::from_rng(rng)));
+        tokio::select! {
+            biased;
+            () = feeding => {}
+            () = drivers => {}
+        }
+        records
     }
 }
 
@@ -244,26 +281,11 @@ impl Trial {
 async fn check(seed: u64, timing: Timing, transport: Transport) -> usize {
     let context = format!("TEPUI_STREAM_SEED={seed}, {timing:?}");
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut queues: Vec<_> =
-        (0..).take(PRODUCERS).map(|producer| generate(producer, timing, &mut rng)).collect();
-    let records: Vec<Record> = queues.iter().flatten().copied().collect();
-
-    let dir = tempfile::tempdir().unwrap();
-    fs::create_dir(dir.path().join("in")).unwrap();
-    let trial = Trial { seed, timing, transport, dir, register: MemoryRegister::default() };
-    if timing == Timing::Replay {
-        for (producer, queue) in queues.iter_mut().enumerate() {
-            Box::pin(trial.deliver(producer, 0, queue.drain(..).collect())).await;
-        }
-    }
-
-    let drivers = Box::pin(trial.run_drivers(SmallRng::from_rng(&mut rng)));
-    let feeding = Box::pin(trial.feed(queues, SmallRng::from_rng(&mut rng)));
-    tokio::select! {
-        biased;
-        () = feeding => {}
-        () = drivers => {}
-    }
+    let window = ["size = '5s'", "session_gap = '2s'"][(seed as usize / 2 + timing as usize) % 2];
+    let output_keys =
+        format!("window = {{ {window} }}\nsink = {{ kind = 'files', path = 'out', format = 'jsonl' }}");
+    let trial = Trial::new(seed, timing, transport, output_keys);
+    let records = Box::pin(trial.run_live(&mut rng)).await;
     assert!(trial.read_totals().await.windows_closed >= 5, "{context}: the watermark has not advanced");
 
     // The end of the input closes the remaining windows.
@@ -272,11 +294,11 @@ async fn check(seed: u64, timing: Timing, transport: Transport) -> usize {
     let totals =
         run_generation(&job, &trial.register, generation, NoProbe, Disk::VOLATILE).await.unwrap().totals;
 
-    let late = trial.read_late_ids();
+    let late = trial.read_late_records();
     assert_eq!(totals.dropped_late, late.len() as u64, "{context}");
     assert!(timing == Timing::Pausing || late.is_empty(), "{context}: {late:?} are late");
 
-    let counted = records.iter().filter(|record| record.key != TEST_KEY && !late.contains(&record.id));
+    let counted = records.iter().filter(|record| !late.contains_key(&record.id));
     let counted: Vec<_> = counted.map(|record| (record.key, record.time_ms, record.id)).collect();
     assert_eq!(trial.read_output(), window_sums(job.aggregate.unwrap().window, &counted), "{context}");
     late.len()

@@ -351,8 +351,12 @@ async fn a_job_that_becomes_endless_writes_what_it_has_withheld() {
         assert_eq!(read_table(&endless), "shop,count | north,2 | south,1 | west,1");
 
         fixture.run_until(&endless, 3).await;
-        let updates = if group_by == "shop" { "north,3 | south,2" } else { "north,1 | south,1" };
+        // The last record of `north` is a month old.
+        let (updates, late) = if group_by == "shop" { ("north,3 | south,2", 0) } else { ("south,1", 1) };
         assert_eq!(read_table(&endless), format!("shop,count | north,2 | south,1 | west,1 | {updates}"));
+
+        let stored: Register = serde_json::from_slice(&fixture.read_register().await.unwrap()).unwrap();
+        assert_eq!(stored.totals.dropped_late, late);
     }
 }
 

@@ -1,0 +1,159 @@
+//! Rows that are revised, batch by batch and with a new driver for each: stragglers, and changes of the job.
+
+use std::fs;
+use std::time::Duration;
+
+use crate::language::job::Job;
+use crate::runtime::driver::NoProbe;
+use crate::runtime::driver::engine::tests::engine::{Fixture, write};
+use crate::storage::Disk;
+use crate::tools::local::{published_files, run_generation};
+
+const EXPIRING: &str = "SELECT k, count(*) FROM source GROUP BY k, expire_after(INTERVAL '10 seconds')";
+const WINDOWS: &str = "SELECT extract(epoch FROM window_start)::bigint AS s, k, count(*) FROM source \
+                       GROUP BY k, date_bin(INTERVAL '10 seconds', event_time())";
+
+struct Stream {
+    fixture: Fixture,
+    delay: &'static str,
+    input: String,
+    read_files: usize,
+}
+
+impl Stream {
+    fn new(delay: &'static str) -> Self {
+        Self { fixture: Fixture::new(), delay, input: String::new(), read_files: 0 }
+    }
+
+    fn build_job(&self, sql: &str) -> Job {
+        let text = format!(
+            "name = 'revised'\nsql = \"{sql}\"\nsink = {{ kind = 'files', path = 'out' }}\ncheckpoint.path = 'state'
+            [source]\nkind = 'files'\npath = 'in'
+            columns = [{{ name = 'n', type = 'int' }}, {{ name = 'k' }}, {{ name = 't', type = 'int' }}]
+            event_time = {{ column = 't', format = 'unix_ms', max_idle = '0s', watermark_delay = '{}' }}",
+            self.delay
+        );
+        Job::from_toml_str(&text).unwrap().with_base(self.fixture.input("").parent().unwrap()).unwrap()
+    }
+
+    /// Appends records with these keys and seconds, runs a driver, and returns the rows that it has written.
+    async fn run(&mut self, sql: &str, records: &[(&str, i64)]) -> String {
+        for (key, second) in records {
+            self.input += &format!("{second},{key},{}\n", second * 1000);
+        }
+        write(&self.fixture.input("a.csv"), &self.input);
+
+        let job = self.build_job(sql);
+        let register = &self.fixture.register;
+        let driver = run_generation(&job, register, register.next_generation(), NoProbe, Disk::VOLATILE);
+        tokio::time::timeout(Duration::from_millis(3500), Box::pin(driver)).await.unwrap_err();
+
+        let files = published_files(&job.sink.path).unwrap();
+        let mut rows = Vec::new();
+        for file in &files[self.read_files..] {
+            rows.extend(fs::read_to_string(file).unwrap().lines().skip(1).map(str::to_owned));
+        }
+        self.read_files = files.len();
+        rows.join(" ")
+    }
+
+    /// Returns the number of late records, after checking that each is kept.
+    async fn count_late(&self) -> usize {
+        let files = fs::read_dir(self.fixture.input("../state/dead-letters")).into_iter().flatten();
+        let letters: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+        let count = letters.matches("\"late: ").count();
+        assert_eq!(self.fixture.stored_register().await["totals"]["dropped_late"], count);
+        count
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_straggler_of_an_expired_key_is_added_to_its_total_or_is_late() {
+    // The key expires at 113.
+    for (watermark, straggler, row, late) in [
+        (112, 102, "a,5", 0),
+        (114, 105, "a,5", 0),
+        (122, 112, "a,5", 0),
+        (123, 112, "", 1),
+        (200, 101, "", 1),
+        // This one begins a new total, as it would have in order.
+        (123, 113, "a,1", 0),
+    ] {
+        let mut stream = Stream::new("0s");
+        assert_eq!(stream.run(EXPIRING, &[("a", 100), ("a", 101), ("a", 102), ("a", 103)]).await, "a,4");
+        assert_eq!(stream.run(EXPIRING, &[("b", watermark); 20]).await, "b,20");
+        assert_eq!(stream.run(EXPIRING, &[("a", straggler)]).await, row, "{straggler} at {watermark}");
+        assert_eq!(stream.count_late().await, late, "{straggler} at {watermark}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_older_record_does_not_replace_the_latest_row_of_an_expired_key() {
+    let sql = "SELECT k, n FROM source \
+               QUALIFY row_number() OVER (PARTITION BY k, expire_after(INTERVAL '10 seconds') ORDER BY t DESC) = 1";
+    for (watermark, straggler, late) in [(110, 100, 0), (120, 100, 1), (120, 102, 1)] {
+        let mut stream = Stream::new("0s");
+        assert_eq!(stream.run(sql, &[("a", 103)]).await, "a,103");
+        stream.run(sql, &[("b", watermark); 20]).await;
+        assert_eq!(stream.run(sql, &[("a", straggler)]).await, "", "{straggler} at {watermark}");
+        assert_eq!(stream.count_late().await, late, "{straggler} at {watermark}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_before_the_current_total_of_their_key_get_a_row_that_precedes_it() {
+    let mut stream = Stream::new("1h");
+    assert_eq!(stream.run(EXPIRING, &[("a", 200); 20]).await, "a,20");
+    assert_eq!(stream.run(EXPIRING, &[("a", 100), ("a", 101)]).await, "a,2 a,20");
+    assert_eq!(stream.count_late().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_window_is_written_with_each_change_and_not_again_when_it_closes() {
+    let sql = format!("{WINDOWS} EMIT CHANGES");
+    let mut stream = Stream::new("20s");
+    assert_eq!(stream.run(&sql, &[("a", 101), ("b", 102), ("a", 111)]).await, "100,a,1 100,b,1 110,a,1");
+    assert_eq!(stream.run(&sql, &[("a", 103)]).await, "100,a,2");
+    assert_eq!(stream.run(&sql, &[("c", 130); 20]).await, "130,c,20");
+    assert_eq!(stream.run(&sql, &[("a", 104), ("a", 112)]).await, "110,a,2");
+
+    assert_eq!(stream.count_late().await, 1);
+    assert_eq!(stream.fixture.stored_register().await["totals"]["windows_closed"], 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switch_to_updates_writes_the_open_windows_each_time() {
+    let updating = format!("{WINDOWS} EMIT CHANGES");
+    let mut stream = Stream::new("1h");
+    assert_eq!(stream.run(WINDOWS, &[("a", 101), ("b", 102)]).await, "");
+    assert_eq!(stream.run(&updating, &[]).await, "100,a,1 100,b,1");
+    assert_eq!(stream.run(&updating, &[]).await, "");
+    assert_eq!(stream.run(WINDOWS, &[("a", 103)]).await, "");
+    assert_eq!(stream.run(&updating, &[]).await, "100,a,2 100,b,1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_live_ranking_is_written_again() {
+    let rank = |order: &str| {
+        format!(
+            "SELECT row_number() OVER (ORDER BY {order}) AS place, k FROM source GROUP BY k QUALIFY place <= 2"
+        )
+    };
+    let mut stream = Stream::new("0s");
+    assert_eq!(
+        stream.run(&rank("count(*) DESC"), &[("a", 1), ("b", 2), ("c", 3), ("c", 4)]).await,
+        "1,c 2,a"
+    );
+    assert_eq!(stream.run(&rank("count(*)"), &[]).await, "1,a 2,b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_top_records_of_an_open_window_are_revised() {
+    let sql = "SELECT extract(epoch FROM window_start)::bigint AS s, n, \
+               row_number() OVER (PARTITION BY date_bin(INTERVAL '10 seconds', event_time()) ORDER BY n DESC) AS place \
+               FROM source QUALIFY place <= 2 EMIT CHANGES";
+    let mut stream = Stream::new("1h");
+    assert_eq!(stream.run(sql, &[("a", 103), ("a", 105), ("a", 111)]).await, "100,105,1 100,103,2 110,111,1");
+    assert_eq!(stream.run(sql, &[("a", 101)]).await, "");
+    assert_eq!(stream.run(sql, &[("a", 104)]).await, "100,105,1 100,104,2");
+}
