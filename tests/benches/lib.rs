@@ -31,8 +31,8 @@ pub struct Settings {
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
     /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`,
-    /// `short-tasks` and `framework-recovery`, three by default; and of `workloads`, `latency`, `idle` and
-    /// `many-streams`, one by default.
+    /// `updating-windows`, `short-tasks` and `framework-recovery`, three by default; and of `workloads`, `latency`,
+    /// `idle` and `many-streams`, one by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
@@ -65,7 +65,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 55] = [
+pub const BENCHMARKS: [(&str, &str); 56] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -91,6 +91,7 @@ pub const BENCHMARKS: [(&str, &str); 55] = [
     ("stream-state", "stream-state"),
     ("small-files", "small-files"),
     ("checkpoints", "checkpoints"),
+    ("updating-windows", "updating-windows"),
     ("power-cuts", "power-cuts"),
     ("broken-hosts", "broken-hosts"),
     ("bad-year", "bad-year"),
@@ -163,6 +164,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "stream-state" => Box::pin(streaming::stream_scale::state(settings)).await?,
         "small-files" => Box::pin(streaming::stream_scale::small_files(settings)).await?,
         "checkpoints" => Box::pin(streaming::stream_scale::checkpoints(settings)).await?,
+        "updating-windows" => Box::pin(streaming::stream_scale::measure_updates(settings)).await?,
         "power-cuts" => streaming::hosts::run(settings, streaming::hosts::power_cuts).await?,
         "broken-hosts" => streaming::hosts::run(settings, streaming::hosts::broken_hosts).await?,
         "bad-year" => run_blocking(settings, bad_year::measure).await??,

@@ -5,6 +5,7 @@
 
 mod everyday;
 mod peers;
+mod updates;
 mod usage;
 mod workload;
 
@@ -23,6 +24,7 @@ use tepui_tests::harness::{MachineLock, Watchdog};
 use super::streams;
 use crate::{Figure, Settings};
 pub(crate) use everyday::compare_workloads;
+pub(crate) use updates::measure_updates;
 use usage::Usage;
 use workload::Workload;
 
@@ -32,6 +34,8 @@ const DEFAULTS: &str = "tepui-defaults";
 const LARGE_DRIVER: &str = "tepui-large-driver";
 /// The default job with its checkpoint in the cluster. The others have theirs in a directory.
 const CLUSTER_CHECKPOINT: &str = "tepui-cluster-checkpoint";
+/// The default job with windows that emit updates.
+const UPDATES: &str = "tepui-updates";
 const ENGINES: [&str; 6] = [TUNED, DEFAULTS, "flink", "spark3", "spark4", "duckdb"];
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -212,7 +216,9 @@ async fn run(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::
         usage::measure(dir, peers::run(peers::prepare(engine, &workload.dir, dir).await?)).await
     };
     let usage = usage.with_context(|| format!("run {engine}"))?;
-    workload.verify(&dir.join("out")).with_context(|| format!("verify the output of {engine}"))?;
+    let out = dir.join("out");
+    let verified = if engine == UPDATES { workload.verify_revisions(&out) } else { workload.verify(&out) };
+    verified.with_context(|| format!("verify the output of {engine}"))?;
     eprintln!("{engine}: {usage:.2?}");
     Ok(usage)
 }
@@ -220,8 +226,9 @@ async fn run(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::
 /// Returns the seconds from the start of the first batch, which waits for the executors, until all output is published.
 async fn run_job(cluster: &LocalCluster, engine: &str, input: &Path, dir: &Path) -> anyhow::Result<f64> {
     let checkpoint = if engine == CLUSTER_CHECKPOINT { "" } else { "checkpoint.path = 'state'" };
+    let emit = if engine == UPDATES { "window.emit = 'updates'" } else { "" };
     let text = format!(
-        "{JOB}\n{checkpoint}\nsource.path = '{}'\n{}",
+        "{JOB}\n{checkpoint}\n{emit}\nsource.path = '{}'\n{}",
         input.display(),
         if engine == TUNED { TUNING } else { "" }
     );

@@ -43,29 +43,47 @@ impl Workload {
 
     /// Checks that the files below `output` hold every expected row once, and no other.
     pub(super) fn verify(&self, output: &Path) -> anyhow::Result<()> {
-        let (mut missing, mut pending) = (self.expected.clone(), vec![output.to_owned()]);
-        while let Some(path) = pending.pop() {
-            if path.is_dir() {
-                let entries = fs::read_dir(&path)?.flatten();
-                let visible =
-                    entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with(['.', '_']));
-                pending.extend(visible.map(|entry| entry.path()));
-                continue;
-            }
-            for line in BufReader::new(File::open(&path).context("open the output")?).lines() {
-                let line = line?;
-                let is_right = parse_row(&line)
-                    .is_some_and(|(index, found)| missing.get_mut(index).map(std::mem::take) == Some(found));
-                anyhow::ensure!(
-                    is_right || line.starts_with("window_start"),
-                    "wrong or repeated row: {line}"
-                );
-            }
-        }
+        let mut missing = self.expected.clone();
+        check_rows(output, |index, found| missing.get_mut(index).map(std::mem::take) == Some(found))?;
+
         let missing = missing.iter().filter(|group| group.0 > 0).count();
         anyhow::ensure!(missing == 0, "the output lacks {missing} rows");
         Ok(())
     }
+
+    /// Checks that the last revision of each group below `output`, which has the greatest count, is its expected row.
+    pub(super) fn verify_revisions(&self, output: &Path) -> anyhow::Result<()> {
+        let mut latest = vec![(0, 0); self.expected.len()];
+        check_rows(output, |index, found| {
+            let Some(group) = latest.get_mut(index) else { return false };
+            *group = found.max(*group);
+            true
+        })?;
+
+        let wrong = latest.iter().zip(&self.expected).filter(|(found, expected)| found != expected).count();
+        anyhow::ensure!(wrong == 0, "the last revisions of {wrong} groups are wrong");
+        Ok(())
+    }
+}
+
+/// Passes the index, the count and the sum of each row below `output` to `accepts`, in no particular order.
+fn check_rows(output: &Path, mut accepts: impl FnMut(usize, (u64, u64)) -> bool) -> anyhow::Result<()> {
+    let mut pending = vec![output.to_owned()];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            let entries = fs::read_dir(&path)?.flatten();
+            let visible =
+                entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with(['.', '_']));
+            pending.extend(visible.map(|entry| entry.path()));
+            continue;
+        }
+        for line in BufReader::new(File::open(&path).context("open the output")?).lines() {
+            let line = line?;
+            let is_right = parse_row(&line).is_some_and(|(index, found)| accepts(index, found));
+            anyhow::ensure!(is_right || line.starts_with("window_start"), "wrong or repeated row: {line}");
+        }
+    }
+    Ok(())
 }
 
 /// The finalizer of SplitMix64.
