@@ -2,6 +2,7 @@
 //!
 //! Debezium sends changes in the order of the log, and after a restart sends the last ones again. So within a partition
 //! the later message is newer, unless it is such a repetition. Across partitions, the log position decides.
+//! A replica of MySQL or MariaDB has the same changes at other positions, so there the GTID precedes the position.
 //!
 //! Staged output and a mirror's state hold stamps, so their JSON is a stored format.
 
@@ -32,7 +33,13 @@ pub(crate) struct ChangeStamp {
     /// A checksum of the table's name, or 0 if the event has none.
     pub(crate) table: u32,
     pub(crate) position: Option<LogPosition>,
+    #[serde(default)]
+    pub(crate) gtid: Option<Gtid>,
 }
+
+/// A global transaction ID of MySQL or MariaDB: a checksum of its origin, and its number there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Gtid(u32, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -60,8 +67,12 @@ pub(crate) enum LogPosition {
 /// A mirror stores one for each key, so it is an array without names.
 impl Serialize for ChangeStamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { kind, partition, offset, sent_ms, source_ms, log, table, position } = self;
-        (kind, partition, offset, sent_ms, source_ms, log, table, position).serialize(serializer)
+        let Self { kind, partition, offset, sent_ms, source_ms, log, table, position, gtid } = self;
+        match gtid {
+            None => (kind, partition, offset, sent_ms, source_ms, log, table, position).serialize(serializer),
+            Some(_) => (kind, partition, offset, sent_ms, source_ms, log, table, position, gtid)
+                .serialize(serializer),
+        }
     }
 }
 
@@ -97,6 +108,7 @@ impl ChangeStamp {
             log: checksum(&["name"]),
             table: checksum(&["db", "schema", "table"]),
             position: LogPosition::read(source),
+            gtid: Gtid::read(source),
         }
     }
 
@@ -153,19 +165,39 @@ impl ChangeStamp {
     /// A repetition that goes unnoticed does no harm, because all later changes are then repeated too.
     fn is_repetition_after(&self, earlier: &Self) -> bool {
         let Some((own, other)) = self.position.zip(earlier.position) else { return false };
-        self.log == earlier.log
-            && self.kind != ChangeKind::Snapshot
-            && earlier.kind != ChangeKind::Snapshot
-            && self.source_ms <= earlier.source_ms
+        let has_snapshot = self.kind == ChangeKind::Snapshot || earlier.kind == ChangeKind::Snapshot;
+        if self.log != earlier.log || has_snapshot || self.source_ms > earlier.source_ms {
+            return false;
+        }
+        if let Some(order) = self.compare_transactions(earlier) {
+            return order.is_lt();
+        }
+
+        // A lower position may be that of a replica. A truncate is not applied twice, so it must outlast repetitions.
+        let may_be_on_replica = matches!(own, LogPosition::Binlog(..))
+            && self.source_ms == earlier.source_ms
+            && earlier.kind != ChangeKind::Truncate;
+        !may_be_on_replica
             && own.compare(other) == Some(Ordering::Less)
             // The rows of a compressed transaction in MySQL share a position, and their numbers recur.
             && own.reach() < other.reach()
+    }
+
+    /// Returns the order of two different transactions, if their GTIDs give it.
+    fn compare_transactions(&self, earlier: &Self) -> Option<Ordering> {
+        let (Gtid(origin, number), Gtid(other_origin, other_number)) = self.gtid.zip(earlier.gtid)?;
+        (origin == other_origin && number != other_number).then(|| number.cmp(&other_number))
     }
 
     fn is_newer_in_log(&self, earlier: &Self) -> Option<bool> {
         let own = self.position?;
         let other = earlier.position?;
         if self.log != earlier.log {
+            return None;
+        }
+
+        // A transaction is in one file, unless two servers have sent it.
+        if self.gtid.is_some() && self.gtid == earlier.gtid && own.reach().0 != other.reach().0 {
             return None;
         }
 
@@ -181,10 +213,23 @@ impl ChangeStamp {
             (own_kind, other_kind) => {
                 let deletion_first =
                     (other_kind == ChangeKind::Delete).cmp(&(own_kind == ChangeKind::Delete));
-                own.compare(other)?.then(deletion_first).then(by_sending)
+                let by_log = self.compare_transactions(earlier).or_else(|| own.compare(other))?;
+                by_log.then(deletion_first).then(by_sending)
             }
         };
         Some(order.is_ge())
+    }
+}
+
+impl Gtid {
+    /// Reads MySQL's `uuid:number` or MariaDB's `domain-server-number`.
+    fn read(source: &Datum<'_>) -> Option<Self> {
+        let text = read_text(source, "gtid")?;
+        let (origin, number) = text.rsplit_once(':').or_else(|| text.rsplit_once('-'))?;
+
+        // The servers of a replication group share a UUID, and each takes its numbers from a block of its own.
+        let origin = format!("{origin} {}", read_number(source, "server_id").unwrap_or(0));
+        Some(Self(crc32fast::hash(origin.as_bytes()), number.parse().ok()?))
     }
 }
 
@@ -333,6 +378,34 @@ mod tests {
     fn only_an_evident_repetition_is_older_within_a_partition() {
         assert_eq!(wal("u", Some(10), 20, 1).is_newer(&wal("u", Some(30), 40, 2)), Some(false));
         assert_eq!(binlog("b.1", 4, 0, 1).is_newer(&binlog("b.1", 4, 5, 1)), Some(true));
+    }
+
+    #[test]
+    fn changes_keep_their_order_when_debezium_moves_to_a_replica() {
+        let stamp = |file: &str, gtid: Option<String>| {
+            let source = json!({ "file": file, "pos": 4, "server_id": 1, "ts_ms": 1000, "gtid": gtid });
+            read("u", &source)
+        };
+
+        for origin in
+            ["0-1-", "3e11fa47-71ca-11e1-9e33-c80aa9429562:", "3e11fa47-71ca-11e1-9e33-c80aa9429562:tag:"]
+        {
+            let at = |file, number: u64| stamp(file, Some(format!("{origin}{number}")));
+            for partition in [0, 1] {
+                let last = ChangeStamp { partition, ..at("b.4", 10) };
+                assert_eq!(at("b.1", 11).is_newer(&last), Some(true), "{origin}");
+                assert_eq!(at("b.7", 9).is_newer(&last), Some(false), "{origin}");
+                assert_eq!(at("b.1", 10).is_newer(&last), (partition == 0).then_some(true), "{origin}");
+            }
+
+            // Release 0.4.0 stored no GTID.
+            assert_eq!(at("b.1", 11).is_newer(&stamp("b.4", None)), Some(true));
+            let stored = serde_json::to_string(&at("b.1", 11)).unwrap();
+            assert_eq!(serde_json::from_str::<ChangeStamp>(&stored).unwrap(), at("b.1", 11));
+        }
+
+        let truncate = ChangeStamp { kind: ChangeKind::Truncate, ..stamp("b.4", None) };
+        assert_eq!(stamp("b.1", None).is_newer(&truncate), Some(false));
     }
 
     #[test]
