@@ -78,8 +78,8 @@ pub(crate) trait Publisher: Send + Sync {
     }
 
     /// Returns what the job's status should say about the target.
-    fn note(&self) -> Option<String> {
-        None
+    fn list_notes(&self) -> Vec<String> {
+        Vec::new()
     }
 }
 

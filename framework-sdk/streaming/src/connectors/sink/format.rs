@@ -214,22 +214,24 @@ fn write_copy_line(row: &[Value], text: &mut String) {
         }
         match value {
             Value::Null => text.push_str("\\N"),
-            Value::Text(plain) | Value::Json(plain) => {
-                for character in plain.chars() {
-                    match character {
-                        '\\' => text.push_str("\\\\"),
-                        '\t' => text.push_str("\\t"),
-                        '\n' => text.push_str("\\n"),
-                        '\r' => text.push_str("\\r"),
-                        other => text.push(other),
-                    }
-                }
-            }
+            Value::Text(plain) | Value::Json(plain) => write_copy_text(plain, text),
             Value::Time(_) | Value::TimeMicros(_) | Value::Date(_) => write_copy_time(value, text),
             _ => value.write_text(text),
         }
     }
     text.push('\n');
+}
+
+pub(super) fn write_copy_text(plain: &str, text: &mut String) {
+    for character in plain.chars() {
+        match character {
+            '\\' => text.push_str("\\\\"),
+            '\t' => text.push_str("\\t"),
+            '\n' => text.push_str("\\n"),
+            '\r' => text.push_str("\\r"),
+            other => text.push(other),
+        }
+    }
 }
 
 /// PostgreSQL has no year 0 and no negative years: the year 0 is 1 BC.

@@ -64,7 +64,7 @@ pub(super) fn split_fields(line: &str) -> impl Iterator<Item = Option<String>> {
     line.split('\t').map(|field| (field != "\\N").then(|| unescape(field)))
 }
 
-fn unescape(field: &str) -> String {
+pub(super) fn unescape(field: &str) -> String {
     let mut text = String::with_capacity(field.len());
     let mut characters = field.chars();
     while let Some(character) = characters.next() {

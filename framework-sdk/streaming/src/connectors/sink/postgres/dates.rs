@@ -5,11 +5,11 @@ use super::session::Session;
 use super::sql::literal;
 use crate::connectors::sink::PublishError;
 use crate::language::job::expr::quote_name;
-use crate::language::job::{Correction, Job, Operator, TimeFormat, Window};
+use crate::language::job::{Correction, Job, Operator, Term, TimeFormat, Window};
 use crate::language::time::Zone;
 
 /// 2024-01-01 and 2024-07-01, of which one is in daylight saving time, if a zone has that.
-const SEASONS_MS: [i64; 2] = [1_704_067_200_000, 1_719_792_000_000];
+pub(super) const SEASONS_MS: [i64; 2] = [1_704_067_200_000, 1_719_792_000_000];
 const BOUNDS: [&str; 2] = ["window_start", "window_end"];
 
 /// A time in the job's output.
@@ -22,10 +22,12 @@ struct TimeColumn {
 }
 
 /// Where a time in the job's output comes from.
-enum Origin<'a> {
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
     Source(&'a str),
     WindowBound,
-    Computed,
+    /// With the expression, if it is that of a `map`.
+    Computed(Option<&'a Term>),
 }
 
 /// Finds the job's times that the table declares as dates.
@@ -78,16 +80,16 @@ impl TimeColumn {
     fn new(job: &Job, name: String) -> Self {
         let origin = trace_origin(job, &name);
         if let Some(zone) = job.find_output_zone(&name).filter(is_ahead)
-            && matches!(origin, Origin::Computed)
+            && matches!(origin, Origin::Computed(_))
         {
             // A computed day, such as that of `date_trunc`, starts at midnight in this zone.
             return Self { name, zone_ahead: Some(zone), is_refused: true };
         }
 
-        let zone_ahead = find_zone_ahead(job, &origin);
+        let zone_ahead = find_zone_ahead(job, origin);
         // A job that is restored from the savepoint of an older version has committed nothing either.
         let is_refused = zone_ahead.is_some()
-            && !matches!(origin, Origin::Computed)
+            && !matches!(origin, Origin::Computed(_))
             && job.rules.applies(Correction::PostgresDates);
         Self { name, zone_ahead, is_refused }
     }
@@ -107,7 +109,7 @@ impl TimeColumn {
 }
 
 /// Follows an output column back through renamings and aggregates.
-fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
+pub(super) fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
     if let Some(aggregate) = &job.aggregate {
         let has_bounds = !matches!(aggregate.window, Window::Running { .. });
         let select = &aggregate.selection.expressions.select;
@@ -116,7 +118,7 @@ fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
             let values = aggregate.values.iter().map(|value| value.name.as_str());
             let mut inputs = keys.chain(values).chain(BOUNDS);
             let Some(input) = inputs.find(|input| input == text || quote_name(input) == *text) else {
-                return Origin::Computed;
+                return Origin::Computed(None);
             };
             name = input;
         }
@@ -132,8 +134,8 @@ fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
 
     for operator in job.operators.iter().rev() {
         match operator {
-            Operator::Map(output, _) if output.name == name => return Origin::Computed,
-            Operator::Call(_) => return Origin::Computed,
+            Operator::Map(output, term) if output.name == name => return Origin::Computed(Some(term)),
+            Operator::Call(_) => return Origin::Computed(None),
             Operator::Project(projections) => {
                 if let Some(projection) = projections.iter().find(|each| each.output.name == name) {
                     name = &projection.input;
@@ -144,16 +146,16 @@ fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
     }
 
     let is_read = job.source.columns.iter().any(|column| column.name == name && column.kind.is_time());
-    if is_read { Origin::Source(name) } else { Origin::Computed }
+    if is_read { Origin::Source(name) } else { Origin::Computed(None) }
 }
 
 /// Returns the zone of `origin`, if it is ahead of UTC. For a computed time, that is any zone that the job reads in.
-fn find_zone_ahead(job: &Job, origin: &Origin<'_>) -> Option<Zone> {
+fn find_zone_ahead(job: &Job, origin: Origin<'_>) -> Option<Zone> {
     let window_zone = job.source.notation.window_zone.clone();
     let zones = match origin {
         Origin::Source(name) => vec![find_applied_zone(job, name)],
         Origin::WindowBound => vec![window_zone],
-        Origin::Computed => {
+        Origin::Computed(_) => {
             let times = job.source.columns.iter().filter(|column| column.kind.is_time());
             times.map(|column| find_applied_zone(job, &column.name)).chain([window_zone]).collect()
         }
@@ -166,7 +168,7 @@ fn is_ahead(zone: &Zone) -> bool {
 }
 
 /// Returns the zone of a source column, unless its format counts from the Unix epoch.
-fn find_applied_zone(job: &Job, name: &str) -> Option<Zone> {
+pub(super) fn find_applied_zone(job: &Job, name: &str) -> Option<Zone> {
     let parser = job.source.notation.time_parser(name);
     let is_absolute =
         parser.is_epoch() || parser.format == TimeFormat::UnixDays || parser.name.contains("%s");

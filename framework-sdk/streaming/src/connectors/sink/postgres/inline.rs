@@ -38,6 +38,8 @@ pub(super) async fn render_batch(
     statements: &Statements,
     lines: &[&str],
 ) -> Result<Option<String>, PublishError> {
+    let converted = Vec::from_iter(lines.iter().map(|line| statements.converter.convert_line(line)));
+    let lines: Vec<&str> = converted.iter().map(AsRef::as_ref).collect();
     if !lines.iter().all(|line| is_complete(statements, line)) {
         return Ok(None);
     }
@@ -61,7 +63,7 @@ pub(super) async fn render_batch(
     }
 
     let order = if statements.key.is_empty() { None } else { Some("tepui_row") };
-    Ok(Some(render_rows(&columns, order, lines)))
+    Ok(Some(render_rows(&columns, order, &lines)))
 }
 
 /// Returns a subquery with `lines`, which are in the text format of `COPY`. The column `order` numbers them.

@@ -5,12 +5,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio_postgres::config::{Host, LoadBalanceHosts};
 
+use super::conversion::RowConverter;
 use super::copy_text::LineConverter;
 use super::dates::DateCheck;
 use super::error::BatchError;
 use super::inline::{self, MAX_INLINE_BYTES};
+use super::local_times::LocalTimes;
 use super::mirror::{MirrorLoader, MirrorReport};
 use super::rejections::{self, Rejection};
+use super::row_security::check_deletions;
 use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, LoadedRows, Statements};
 use crate::connectors::ServiceProbe;
@@ -36,7 +39,10 @@ pub(crate) struct PostgresPublisher {
     target: PostgresTable,
     staging: StorageLocation,
     statements: Statements,
+    columns: Vec<Column>,
     dates: DateCheck,
+    local_times: LocalTimes,
+    row_security_note: Option<String>,
     /// `None` unless the job upserts change events.
     mirror: Option<MirrorLoader>,
     first_method: Method,
@@ -198,8 +204,9 @@ impl Publisher for PostgresPublisher {
         self.loaded.count > 0 && self.loaded.inline.is_none()
     }
 
-    fn note(&self) -> Option<String> {
-        self.dates.note()
+    fn list_notes(&self) -> Vec<String> {
+        let notes = [self.dates.note(), self.local_times.note.clone(), self.row_security_note.clone()];
+        notes.into_iter().flatten().collect()
     }
 }
 
@@ -210,12 +217,16 @@ impl PostgresPublisher {
         staging: StorageLocation,
         uses_marker: bool,
     ) -> Self {
-        let statements = Statements::new(target, &job.output_columns(), uses_marker);
+        let columns = job.output_columns();
+        let statements = Statements::new(target, &columns, uses_marker);
         Self {
             target: target.clone(),
             staging,
             statements,
+            columns,
             dates: DateCheck::new(job),
+            local_times: LocalTimes::new(job),
+            row_security_note: None,
             mirror: MirrorLoader::new(job, target),
             first_method: Method::PreferInline,
             loaded: LoadedRows::default(),
@@ -236,6 +247,11 @@ impl PostgresPublisher {
         &'a mut self,
         register: &'a Register,
     ) -> Result<Option<LoadedBatch<'a>>, PublishError> {
+        if self.statements.deletion.is_some() {
+            let session = self.take_session().await?;
+            self.row_security_note = check_deletions(&session, &self.statements.table).await?;
+            self.session = Some(session);
+        }
         if self.uses_marker && self.is_published(register).await? {
             return Ok(None);
         }
@@ -334,7 +350,10 @@ impl PostgresPublisher {
     /// Reads the marker and returns whether the last committed batch has been applied.
     async fn is_published(&mut self, register: &Register) -> Result<bool, PublishError> {
         let session = self.take_session().await?;
-        self.dates.run(&session, &self.statements.table, register.committed.batch == 0).await?;
+        let is_new = register.committed.batch == 0;
+        self.dates.run(&session, &self.statements.table, is_new).await?;
+        Box::pin(self.local_times.check(&session, &self.statements, is_new)).await?;
+
         let row = session.run_transaction(&sql::select_marker(register)).await?;
         self.session = Some(session);
 
@@ -348,6 +367,8 @@ impl PostgresPublisher {
     async fn load_rows(&mut self, register: &Register, method: Method) -> Result<Session, BatchError> {
         self.loaded = LoadedRows { count: count_rows(register), ..LoadedRows::default() };
         let session = self.take_session().await?;
+        self.statements.converter =
+            RowConverter::new(&self.columns, &self.statements.target_columns.types, &self.local_times.zones);
         if method == Method::InRanges && self.omits_rejected_rows {
             session.create_if_missing(sql::REJECTION_TABLE, &rejections::create_table()).await?;
         }
@@ -407,11 +428,13 @@ impl PostgresPublisher {
 
         let mut copy = session.start_copy(&statement).await?;
         let mut converter = LineConverter::default();
+        let mut partial = Vec::new();
         for file in &register.committed.outputs {
             let mut staged = StagedReader::open(&self.staging, file).await?;
-            while let Some(mut chunk) = staged.next().await? {
+            while let Some(chunk) = staged.next().await? {
+                let mut chunk = self.statements.converter.convert_chunk(&chunk, &mut partial);
                 if method == Method::InRanges {
-                    chunk = converter.convert(&chunk).into();
+                    chunk = converter.convert(&chunk).into_bytes().into();
                 }
                 copy.write(&chunk).await?;
             }

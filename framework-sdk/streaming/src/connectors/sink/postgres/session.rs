@@ -14,6 +14,7 @@ use tokio_postgres::config::{Host, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, CopyInSink, Error, SimpleQueryMessage, SimpleQueryRow};
 
+use super::conversion::TargetType;
 use super::error::BatchError;
 use super::sql::{self, Statements, TargetColumns};
 use super::tls::TlsConnector;
@@ -109,7 +110,10 @@ impl Session {
     pub(super) async fn describe_columns(&self, table: &str) -> Result<TargetColumns, PublishError> {
         // Servers before version 12 have no `attgenerated`.
         let select = format!(
-            "SELECT attname, attidentity FROM pg_attribute WHERE attrelid = {}::regclass AND attnum > 0 \
+            "SELECT attname, attidentity, own.typoutput, element.typoutput FROM pg_attribute \
+             JOIN pg_type AS own ON own.oid = atttypid \
+             JOIN pg_type AS base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid) \
+             LEFT JOIN pg_type AS element ON element.oid = base.typelem WHERE attrelid = {}::regclass AND attnum > 0 \
              AND NOT attisdropped AND coalesce(to_jsonb(pg_attribute) ->> 'attgenerated', '') = '' ORDER BY attnum",
             sql::literal(table)
         );
@@ -118,6 +122,8 @@ impl Session {
         for row in self.query(&select).await? {
             let name = row.get(0).unwrap_or_default();
             columns.stored.push(name.to_owned());
+            let target = TargetType::identify(row.get(2).unwrap_or_default(), row.get(3).unwrap_or_default());
+            columns.types.insert(name.to_owned(), target);
             if row.get(1) == Some("a") {
                 columns.identities.push(name.to_owned());
             }
@@ -208,10 +214,14 @@ impl Session {
         Ok(())
     }
 
+    pub(super) async fn has_table(&self, table: &str) -> Result<bool, PublishError> {
+        let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
+        Ok(self.run_transaction(&find).await?.is_some())
+    }
+
     pub(super) async fn create_if_missing(&self, table: &str, create: &str) -> Result<(), PublishError> {
         // Check first, so that the CREATE privilege is needed only if the table is missing.
-        let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
-        if self.run_transaction(&find).await?.is_none() {
+        if !self.has_table(table).await? {
             self.run_transaction(&format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}"))
                 .await?;
         }

@@ -1,7 +1,8 @@
 //! SQL statements of the PostgreSQL sink. Identifiers are always quoted, so they match the job file exactly.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::conversion::{RowConverter, TargetType};
 use super::unchanged::UnchangedColumn;
 use crate::language::job::PostgresTable;
 use crate::language::value::{Column, Type, scaled_decimal};
@@ -38,6 +39,7 @@ pub(super) struct TargetColumns {
     pub(super) stored: Vec<String>,
     /// Those that are `GENERATED ALWAYS AS IDENTITY`, which an insert can set, but no update.
     pub(super) identities: Vec<String>,
+    pub(super) types: BTreeMap<String, TargetType>,
 }
 
 /// The rows of a batch, ready for the message that applies them.
@@ -75,6 +77,8 @@ pub(super) struct Statements {
     temp_columns: String,
     /// As of the last session.
     pub(super) target_columns: TargetColumns,
+    /// For the types in `target_columns`.
+    pub(super) converter: RowConverter,
     uses_marker: bool,
 }
 
@@ -111,6 +115,7 @@ impl Statements {
             deletion: target.delete_when.as_deref().map(quoted),
             temp_columns: columns.iter().map(temp_column).collect::<Vec<_>>().join(", "),
             target_columns: TargetColumns::default(),
+            converter: RowConverter::default(),
             uses_marker,
             table,
         }

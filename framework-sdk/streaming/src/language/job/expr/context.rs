@@ -193,13 +193,22 @@ impl Job {
     /// Returns the zone in which a cast would find the day of an output column, unless that is UTC.
     pub(crate) fn find_output_zone(&self, name: &str) -> Option<Zone> {
         let context = self.output_context();
+        context.use_zone(&self.find_output_clock(&context, name))
+    }
+
+    /// Returns whether an output column is read in UTC whatever the job's zone, like the result of `AT TIME ZONE`.
+    pub(crate) fn is_read_in_utc(&self, name: &str) -> bool {
+        matches!(self.find_output_clock(&self.output_context(), name), Clock::Own(zone) if zone.is_utc())
+    }
+
+    fn find_output_clock(&self, context: &Context, name: &str) -> Clock {
         let selected = self.aggregate.as_ref().and_then(|aggregate| {
             let (_, text) =
                 aggregate.selection.expressions.select.iter().find(|(own, _)| own.name == name)?;
             let columns = aggregate.group_columns(self.pipeline_columns());
-            let (term, _) = parse_term(text, &columns, &context).ok()?;
+            let (term, _) = parse_term(text, &columns, context).ok()?;
             Some(context.find_clock(&term, &columns))
         });
-        context.use_zone(&selected.unwrap_or_else(|| context.facts_of(name).clock))
+        selected.unwrap_or_else(|| context.facts_of(name).clock)
     }
 }

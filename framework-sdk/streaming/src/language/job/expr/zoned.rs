@@ -69,6 +69,20 @@ pub(super) enum Clock {
 }
 
 impl Term {
+    /// Returns whether each value is known to be the only instant with its local time, as the start of a day is.
+    pub(crate) fn starts_day(&self) -> bool {
+        let Self::Call { function, arguments } = self else { return false };
+        match (&**function, arguments.first()) {
+            (ScalarFunction::DateTrunc(unit, _), _) => !matches!(unit, TimeUnit::Millis(_)),
+            (ScalarFunction::Zoned(step, _), _) => *step == ZoneStep::FromWallClock,
+            (ScalarFunction::Convert(cast), _) => cast.from == Type::Date,
+            (ScalarFunction::Builtin(builtin), Some(Self::Literal(Value::Interval(width)))) => {
+                matches!(builtin.name(), "time_bucket" | "date_bin") && follows_wall_clock(*width)
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the clock of a time in a job whose zone is `job_zone`.
     pub(super) fn find_clock(&self, job_zone: &Zone, of_column: &dyn Fn(usize) -> Clock) -> Clock {
         let of = |term: &Self| term.find_clock(job_zone, of_column);

@@ -37,7 +37,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(describe_cut_digits(job, &status.cut_columns));
         notes.extend(absences::describe(job, &schema.absences));
-        notes.extend(self.publisher.note());
+        notes.extend(self.publisher.list_notes());
         notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(receiver::describe_gone_agents(job));
         let last_rows: u64 = next.committed.outputs.iter().map(|file| file.rows).sum();

@@ -10,6 +10,7 @@ use super::store::{MirrorStore, encode, encode_id, render_key_fields};
 use super::waiting::WaitingAttempts;
 use crate::connectors::registry::ChangeKind;
 use crate::connectors::sink::PublishError;
+use crate::connectors::sink::postgres::conversion::RowConverter;
 use crate::connectors::sink::postgres::copy_text::LineConverter;
 use crate::connectors::sink::postgres::error::BatchError;
 use crate::connectors::sink::postgres::inline::{self, MAX_INLINE_BYTES};
@@ -68,7 +69,7 @@ impl MirrorLoader {
         let deletion = target.delete_when.as_ref().and_then(find);
         Some(Self {
             topic: topic.topic.clone(),
-            layout: Layout { columns, key, deletion },
+            layout: Layout { columns, key, deletion, converter: RowConverter::default() },
             order: ChangeOrder { trusts_timestamps: debezium.trusts_timestamps },
             on_truncate: debezium.on_truncate,
             has_store: false,
@@ -86,6 +87,7 @@ impl MirrorLoader {
         method: Method,
     ) -> Result<LoadedRows, BatchError> {
         let store = self.open_store(session, register).await?;
+        self.layout.converter.clone_from(&statements.converter);
         let source = register.source.as_deref().unwrap_or_default();
         let route = format!("{} {source} {} {}", self.topic, session.row_type, self.layout.key.len());
         let (mut batch, staged) =
@@ -377,7 +379,7 @@ async fn copy_changes(
     let mut converter = LineConverter::default();
     let mut finder = UnchangedFinder::default();
     for change in changes {
-        let line = format!("{}\n", change.line);
+        let line = format!("{}\n", statements.converter.convert_line(&change.line));
         finder.scan(line.as_bytes());
         let line = if method == Method::InRanges { converter.convert(line.as_bytes()) } else { line };
         copy.write(line.as_bytes()).await?;

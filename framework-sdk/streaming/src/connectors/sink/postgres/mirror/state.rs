@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::connectors::registry::ChangeStamp;
+use crate::connectors::sink::postgres::conversion::RowConverter;
 use crate::connectors::sink::postgres::copy_text::render_as_record;
 use crate::language::job::UNCHANGED_VALUE;
 
@@ -90,6 +91,8 @@ pub(super) struct Layout {
     pub(super) columns: Vec<String>,
     pub(super) key: Vec<usize>,
     pub(super) deletion: Option<usize>,
+    /// The server parses stored keys, so they are converted. Lines stay as they were staged.
+    pub(super) converter: RowConverter,
 }
 
 impl Layout {
@@ -114,8 +117,10 @@ impl Layout {
     }
 
     pub(super) fn build_change(&self, line: String, stamp: Option<ChangeStamp>, number: u64) -> Change {
-        let fields: Vec<&str> = self.key.iter().filter_map(|index| line.split('\t').nth(*index)).collect();
-        Change { key: render_as_record(&fields.join("\t")), line, stamp, number }
+        let find = |index: &usize| Some(self.converter.convert_field(*index, line.split('\t').nth(*index)?));
+        let fields: Vec<_> = self.key.iter().filter_map(find).collect();
+        let key = render_as_record(&fields.join("\t"));
+        Change { key, line, stamp, number }
     }
 
     pub(super) fn is_deletion(&self, line: &str) -> bool {

@@ -2,6 +2,7 @@
 
 mod postgres;
 mod read_back;
+mod target_types;
 mod types;
 
 use std::fs;

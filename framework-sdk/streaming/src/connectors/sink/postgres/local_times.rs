@@ -1,0 +1,194 @@
+//! Local times: the zone in which times go into a `timestamp` column, which has none of its own.
+//!
+//! Release 0.4.0 and earlier ones wrote UTC there. Local times beside those would repeat or replace rows by key, so the
+//! zone belongs to the column: a new job that finds the table empty records its zone in the database, where every later
+//! job finds it. A column without a record gets UTC.
+
+use std::collections::BTreeMap;
+
+use super::dates::{Origin, SEASONS_MS, find_applied_zone, trace_origin};
+use super::session::Session;
+use super::sql::{Statements, literal};
+use crate::connectors::sink::PublishError;
+use crate::language::job::{Correction, Job};
+use crate::language::time::Zone;
+use crate::language::value::{Column, Type};
+
+const ZONE_TABLE: &str = "tepui_stream_zone";
+
+/// An output column that may hold instants.
+struct Candidate {
+    column: Column,
+    /// `None` for UTC.
+    zone: Option<Zone>,
+    /// It is in the key, and two of its times can have the same local time.
+    may_collide: bool,
+}
+
+/// Finds the zones of the target's `timestamp` columns.
+#[derive(Default)]
+pub(super) struct LocalTimes {
+    unchecked: Vec<Candidate>,
+    /// Under older rules, a time may be a wall clock that the job has computed itself.
+    may_convert: bool,
+    /// By column.
+    pub(super) zones: BTreeMap<String, Zone>,
+    pub(super) note: Option<String>,
+}
+
+impl LocalTimes {
+    pub(super) fn new(job: &Job) -> Self {
+        // Debezium's timestamps are wall clocks already.
+        if job.source.is_change_stream() {
+            return Self::default();
+        }
+
+        let may_hold_instants = |column: &Column| {
+            (column.kind.is_time() || column.kind == Type::Json) && !job.is_read_in_utc(&column.name)
+        };
+        let columns = job.output_columns().into_iter().filter(may_hold_instants);
+        Self {
+            unchecked: columns.map(|column| Candidate::new(job, column)).collect(),
+            may_convert: job.rules.applies(Correction::JobZone),
+            ..Self::default()
+        }
+    }
+
+    /// Finds the zones, unless that is done. A job `is_new` until its first commit.
+    pub(super) async fn check(
+        &mut self,
+        session: &Session,
+        statements: &Statements,
+        is_new: bool,
+    ) -> Result<(), PublishError> {
+        self.unchecked.retain(|Candidate { column, .. }| {
+            statements
+                .target_columns
+                .types
+                .get(&column.name)
+                .is_some_and(|target| target.drops_zone(column.kind))
+        });
+        if self.unchecked.is_empty() {
+            return Ok(());
+        }
+
+        if self.may_convert {
+            if is_new {
+                self.record_zones(session, &statements.table).await?;
+            }
+            self.zones = read_zones(session, &statements.table).await?;
+            self.zones.retain(|name, _| self.unchecked.iter().any(|own| own.column.name == *name));
+        }
+
+        self.note = self.unchecked.iter().find_map(|own| own.describe(self.zones.get(&own.column.name)));
+        self.unchecked.clear();
+        Ok(())
+    }
+
+    /// Replaces the records of the job's columns, if the table is empty and the user may.
+    async fn record_zones(&self, session: &Session, table: &str) -> Result<(), PublishError> {
+        let name = literal(table);
+        let may_record = format!(
+            "SELECT 1 WHERE NOT EXISTS (SELECT FROM {table}) AND NOT row_security_active({name}::regclass) \
+             AND coalesce(has_table_privilege(to_regclass('{ZONE_TABLE}'), 'INSERT') \
+             AND has_table_privilege(to_regclass('{ZONE_TABLE}'), 'DELETE'), \
+             has_schema_privilege(current_schema(), 'CREATE'))"
+        );
+        if session.run_transaction(&may_record).await?.is_none() {
+            return Ok(());
+        }
+
+        // The columns of one row stay comparable, so all are local or none.
+        let may_collide = self.unchecked.iter().any(|own| own.may_collide);
+        let mut script = Vec::new();
+        for Candidate { column, zone, .. } in &self.unchecked {
+            let field = literal(&column.name);
+            script.push(format!("DELETE FROM {ZONE_TABLE} WHERE {} AND field = {field}", match_table(table)));
+            if let Some(zone) = zone.as_ref().filter(|_| !may_collide) {
+                session.create_if_missing(ZONE_TABLE, &create_table()).await?;
+                script.push(format!(
+                    "INSERT INTO {ZONE_TABLE} VALUES ({name}::regclass, {name}, {field}, {}) ON CONFLICT DO NOTHING",
+                    literal(zone.name())
+                ));
+            }
+        }
+
+        if session.has_table(ZONE_TABLE).await? {
+            session.run_transaction(&script.join("; ")).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Candidate {
+    fn new(job: &Job, column: Column) -> Self {
+        let origin = trace_origin(job, &column.name);
+        let zone = job.find_output_zone(&column.name).or_else(|| match origin {
+            Origin::Source(name) => find_applied_zone(job, name),
+            Origin::WindowBound => job.source.notation.window_zone.clone(),
+            Origin::Computed(_) => None,
+        });
+        let zone = zone.filter(|zone| !zone.is_utc());
+
+        let starts_day = match origin {
+            Origin::Source(_) | Origin::Computed(None) => false,
+            Origin::WindowBound => job.aggregate.as_ref().is_some_and(|all| all.window.has_whole_days()),
+            Origin::Computed(Some(term)) => term.starts_day(),
+        };
+        let repeats_hour = |zone: &Zone| zone.offset_ms(SEASONS_MS[0]) != zone.offset_ms(SEASONS_MS[1]);
+        let is_key = job.sink.spec().key().contains(&column.name);
+        Self { may_collide: is_key && !starts_day && zone.as_ref().is_some_and(repeats_hour), column, zone }
+    }
+
+    /// Returns the note for a column that gets its times in the `recorded` zone, if that is not what the job means.
+    fn describe(&self, recorded: Option<&Zone>) -> Option<String> {
+        let written = recorded.map_or("UTC", Zone::name);
+        let meant = self.zone.as_ref().map_or("UTC", Zone::name);
+        let effect = if written != meant {
+            format!("gets its times in {written}, not in {meant}")
+        } else if self.may_collide {
+            "repeats keys when the clocks go back".to_owned()
+        } else {
+            return None;
+        };
+
+        // As a zone's name, an offset would have the opposite sign.
+        let keyword = if written.starts_with(['+', '-']) { "INTERVAL " } else { "" };
+        Some(format!(
+            "column `{}` is a `timestamp` in the table, and {effect}; run `SET TIME ZONE {keyword}'{written}'` in \
+             the database, and in that session change its type to `timestamptz`",
+            self.column.name.escape_debug()
+        ))
+    }
+}
+
+async fn read_zones(session: &Session, table: &str) -> Result<BTreeMap<String, Zone>, PublishError> {
+    if !session.has_table(ZONE_TABLE).await? {
+        return Ok(BTreeMap::new());
+    }
+
+    // The last row of a column counts.
+    let select = format!(
+        "SELECT field, zone FROM {ZONE_TABLE} WHERE {} ORDER BY target = {}::regclass",
+        match_table(table),
+        literal(table)
+    );
+    let rows = session.query(&select).await?;
+    let zones = rows.iter().map(|row| Some((row.get(0)?.to_owned(), Zone::from_name(row.get(1)?)?)));
+    zones.collect::<Option<_>>().ok_or_else(|| {
+        PublishError::permanent("sink.url", format!("table {ZONE_TABLE} names an unknown zone; correct it"))
+    })
+}
+
+/// Every user may read it, because one who could not would write UTC between local times.
+fn create_table() -> String {
+    format!(
+        "CREATE TABLE IF NOT EXISTS {ZONE_TABLE} (target regclass, name text, field text, zone text NOT NULL, \
+         PRIMARY KEY (name, field)); GRANT SELECT ON {ZONE_TABLE} TO PUBLIC"
+    )
+}
+
+/// A record follows a table that is renamed, and passes to one that replaces it.
+fn match_table(table: &str) -> String {
+    format!("(target = {0}::regclass OR name = {0})", literal(table))
+}

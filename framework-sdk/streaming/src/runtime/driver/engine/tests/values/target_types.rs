@@ -1,0 +1,131 @@
+//! Tests of values that are converted for the columns of a table in PostgreSQL: local times, arrays and whole numbers.
+
+use super::types::{create_input, run_job};
+use crate::language::job::Job;
+use crate::testing::Postgres as Server;
+
+const TIMES: &str = "source.columns = [{ name = 'at', type = 'time' }]\nzone = 'Europe/Berlin'";
+const DAYS: &str = "sql = \"SELECT date_trunc('day', at) AS day, count(*) AS n FROM source GROUP BY 1\"";
+
+/// Runs a new job, and returns its notes about the table's columns.
+async fn run(url: &str, name: &str, table: &str, settings: &str, lines: &str) -> Result<String, String> {
+    let dir = create_input("a.jsonl", lines);
+    let text = format!(
+        "name = '{name}'\nslots = 1\ncheckpoint.path = 'state'\nsink.kind = 'postgres'\nsink.url = '{url}'\n\
+         sink.table = '{table}'\nsource.kind = 'files'\nsource.path = 'in'\nsource.finite = true\n{settings}"
+    );
+    let job = Job::from_toml_str(&text).unwrap().with_base(dir.path()).unwrap();
+    let notes = Box::pin(run_job(&job)).await?;
+    Ok(notes.into_iter().filter(|note| note.contains("in the table")).collect())
+}
+
+async fn query(url: &str, text: &str) -> String {
+    Vec::from_iter(Server::query(url, text).await.iter().map(|row| row.join(","))).join(" | ")
+}
+
+fn at(times: &[&str]) -> String {
+    Vec::from_iter(times.iter().map(|time| format!("{{\"at\":\"{time}\"}}\n"))).concat()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_table_gets_local_times_and_keeps_their_zone() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let noon = at(&["2024-03-01 12:00:00", "2024-07-01 12:00:00"]);
+    let windows = "source.event_time.column = 'at'\n\
+                   sql = \"SELECT date_bin(INTERVAL '1 day', at) AS day, count(*) AS n FROM source GROUP BY 1\"";
+    let wall_clock =
+        "sql = \"SELECT date_trunc('day', at) AT TIME ZONE 'Europe/Berlin' AS day, 1 AS n FROM source\"";
+    let cast = "sql = 'SELECT at::date::timestamp AS day, 1 AS n FROM source'";
+
+    for (table, settings) in [("days", DAYS), ("windows", windows), ("clocks", wall_clock), ("casts", cast)] {
+        query(&url, &format!("CREATE TABLE {table} (day timestamp PRIMARY KEY, n int)")).await;
+        let settings = format!("{TIMES}\n{settings}\nsink.key = ['day']");
+        for name in ["first", "second"] {
+            assert_eq!(run(&url, &format!("{table}-{name}"), table, &settings, &noon).await.unwrap(), "");
+            let rows = query(&url, &format!("SELECT * FROM {table} ORDER BY 1")).await;
+            assert_eq!(rows, "2024-03-01 00:00:00,1 | 2024-07-01 00:00:00,1", "{table}");
+        }
+    }
+
+    query(&url, "ALTER TABLE days RENAME TO renamed").await;
+    let in_utc = format!("{}\n{DAYS}", TIMES.replace("Europe/Berlin", "UTC"));
+    let note = run(&url, "utc", "renamed", &in_utc, &at(&["2024-12-01 12:00:00"])).await.unwrap();
+    assert!(note.contains("in Europe/Berlin, not in UTC"), "{note}");
+    assert_eq!(query(&url, "SELECT max(day) FROM renamed").await, "2024-12-01 01:00:00");
+
+    query(&url, "TRUNCATE renamed").await;
+    assert_eq!(run(&url, "emptied", "renamed", &in_utc, &at(&["2024-12-01 12:00:00"])).await.unwrap(), "");
+    assert_eq!(query(&url, "SELECT day FROM renamed").await, "2024-12-01 00:00:00");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_filled_table_keeps_utc_until_its_note_is_followed() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    query(
+        &url,
+        "CREATE TABLE t (day timestamp PRIMARY KEY, n int); INSERT INTO t VALUES ('2024-02-29 23:00', 9)",
+    )
+    .await;
+    let settings = format!("{TIMES}\n{DAYS}\nsink.key = ['day']");
+
+    let note = run(&url, "old", "t", &settings, &at(&["2024-03-01 12:00:00"])).await.unwrap();
+    assert_eq!(query(&url, "SELECT * FROM t").await, "2024-02-29 23:00:00,1");
+
+    let command = note.split('`').find(|text| text.starts_with("SET")).unwrap();
+    query(&url, &format!("{command}; ALTER TABLE t ALTER day TYPE timestamptz")).await;
+    assert_eq!(run(&url, "new", "t", &settings, &at(&["2024-03-01 12:00:00"; 2])).await.unwrap(), "");
+    assert_eq!(
+        query(&url, "SELECT day AT TIME ZONE 'Europe/Berlin', n FROM t").await,
+        "2024-03-01 00:00:00,2"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hour_that_repeats_replaces_no_row() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    query(&url, "CREATE TABLE keyed (at timestamp PRIMARY KEY); CREATE TABLE log (at timestamp)").await;
+    let twice = at(&["2024-10-27T00:30:00Z", "2024-10-27T01:30:00Z"]);
+
+    let note = run(&url, "keyed", "keyed", &format!("{TIMES}\nsink.key = ['at']"), &twice).await.unwrap();
+    assert!(note.contains("in UTC, not in Europe/Berlin"), "{note}");
+    assert_eq!(query(&url, "SELECT at::time FROM keyed ORDER BY 1").await, "00:30:00 | 01:30:00");
+
+    assert_eq!(run(&url, "log", "log", TIMES, &twice).await.unwrap(), "");
+    assert_eq!(query(&url, "SELECT at::time FROM log").await, "02:30:00 | 02:30:00");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn arrays_and_whole_numbers_arrive_however_a_batch_is_loaded() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    query(&url, "CREATE DOMAIN matrix AS int[]").await;
+    let settings = "zone = 'Europe/Berlin'\nsource.on_bad_record = 'skip'\n\
+        source.columns = [{ name = 'n', type = 'float' }, { name = 'texts', type = 'json' }, \
+        { name = 'ints', type = 'json' }, { name = 'docs', type = 'json' }, { name = 'times', type = 'json' }]";
+    let texts = r#"["a,b", "{\"q\"}", "\\\t\n", "NULL", null, "", "é"]"#;
+    let good = format!(
+        "{{\"n\":2.0,\"texts\":{texts},\"ints\":[[1,2.0],[3,null]],\"docs\":[\"a\",[1],{{}}],\
+         \"times\":[\"2024-02-29T23:00:00Z\"]}}\n"
+    );
+    let rejected = "{\"n\":2.5}\n{\"ints\":[[1],[2,3]]}\n{\"texts\":[\"\\u0000\"]}\n{\"texts\":7}\n";
+
+    for (table, lines, count) in [
+        ("inline", good.clone(), 1),
+        ("copied", good.repeat(4000), 4000),
+        ("ranges", good.clone() + rejected, 1),
+    ] {
+        let columns = "n bigint, texts varchar(9)[], ints matrix, docs jsonb[], times timestamp[]";
+        query(&url, &format!("CREATE TABLE {table} ({columns})")).await;
+        run(&url, table, table, settings, &lines).await.unwrap();
+
+        let select = format!(
+            "SELECT count(*), n, to_jsonb(texts) = '{texts}', ints, to_jsonb(docs), times[1] FROM {table} \
+             GROUP BY 2, 3, 4, 5, 6"
+        );
+        let expected = format!("{count},2,t,{{{{1,2}},{{3,NULL}}}},[\"a\", [1], {{}}],2024-03-01 00:00:00");
+        assert_eq!(query(&url, &select).await, expected);
+    }
+}
