@@ -14,7 +14,7 @@ use super::datum::{Absence, Datum};
 use super::debezium::{Change, Placeholder, infer_meaning};
 use super::drift::FieldDrift;
 use super::error::{MessageError, PayloadError, ReadError};
-use super::framing::{MessagePart, SchemaId, read_frame};
+use super::framing::{MessagePart, SchemaId, find_schema_id, read_frame};
 use super::json::{self, ConnectReader};
 use super::render::{Rendered, read_ticks, render, render_as};
 use super::stamp::ChangeStamp;
@@ -194,12 +194,16 @@ impl<'a> TreeDecoder<'a> {
                 },
                 (Taken::Envelope, ..) => self.read_column(index, &value.root, &value, message)?,
                 (Taken::Key, Some(key), _) => self.read_column(index, &key.root, key, message)?,
-                (Taken::Key, None, _) => match message.find_framing_error(MessagePart::Key) {
-                    // Such a key may also be valid UTF-8.
-                    Some(error) => return Err(ReadError::Bad(error.into())),
-                    None => message.read_part(Taken::Key, index, self.parser)?,
-                },
-                (Taken::Deleted, ..) => Value::Bool(is_deleted),
+                // A key with a schema may also be valid UTF-8.
+                (Taken::Key, None, _)
+                    if topic.decoding.key_number.is_none()
+                        && find_schema_id(message, MessagePart::Key).is_some() =>
+                {
+                    let error =
+                        message.find_framing_error(MessagePart::Key).unwrap_or(DecodeError::KeyNotUtf8);
+                    return Err(ReadError::Bad(error.into()));
+                }
+                (Taken::Deleted, ..) => Value::Bool(is_deleted || message.is_tombstone()),
                 _ => message.read_part(*part, index, self.parser)?,
             });
         }

@@ -49,5 +49,5 @@ pub(crate) use error::{MessageError, ReadError};
 pub(crate) use fields::{FieldDefault, PartSample, SampledField};
 pub(crate) use framing::{MessagePart, SchemaHeaders, SchemaId, find_schema_id};
 pub use fuzz::MessageFuzzer;
-pub(crate) use render::encode_bytes;
+pub(crate) use render::{decode_bytes, encode_bytes};
 pub(crate) use stamp::{ChangeKind, ChangeStamp};

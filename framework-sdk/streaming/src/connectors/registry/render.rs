@@ -177,6 +177,15 @@ pub(crate) fn encode_bytes(bytes: &[u8], encoding: BytesEncoding) -> Result<Stri
     }
 }
 
+/// Reverses [`encode_bytes`]. Hex may lack its prefix.
+pub(crate) fn decode_bytes(text: String, encoding: BytesEncoding) -> Option<Vec<u8>> {
+    match encoding {
+        BytesEncoding::Utf8 => Some(text.into_bytes()),
+        BytesEncoding::Base64 => BASE64.decode(text).ok(),
+        BytesEncoding::Hex => hex::decode(text.strip_prefix("\\x").unwrap_or(&text)).ok(),
+    }
+}
+
 fn render_decimal(unscaled: &[u8], scale: i64) -> Result<Rendered<'static>, PayloadError> {
     if unscaled.len() > MAX_DECIMAL_BYTES || scale.unsigned_abs() > MAX_DECIMAL_SCALE {
         return Err(PayloadError::Invalid("a decimal has more than 2,400 digits"));

@@ -55,6 +55,13 @@ pub(crate) enum DecodeError {
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
     #[error(
+        "the key is binary; if a Java serializer of numbers wrote it, set `source.key_format` to {0}; if it has a \
+         schema, `tepui stream init --topic` finds its format"
+    )]
+    BinaryKey(&'static str),
+    #[error("the key, of {bytes} bytes, is not a finite `{format}`; check `source.key_format`")]
+    KeyNotNumber { format: &'static str, bytes: usize },
+    #[error(
         "column `{column}`: header {header:?} is not UTF-8; set the column's `encoding` to `base64` or `hex`"
     )]
     HeaderNotUtf8 { column: String, header: String },

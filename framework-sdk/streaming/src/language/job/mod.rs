@@ -85,13 +85,14 @@ pub use spec::guarantee::Guarantee;
 pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{
     Begin, HeaderColumns, KafkaCluster, KafkaCompression, KafkaLogin, KafkaMechanism, KafkaOauth, KafkaStart,
-    KafkaTopic, MessageFormat, OnGap, OutputHeader, StartPoint, Taken, TokenEndpoint, TokenSource,
+    KafkaTopic, MessageFormat, NumberFormat, OnGap, OutputHeader, StartPoint, Taken, TokenEndpoint,
+    TokenSource,
 };
 pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::registry::{AvroOutput, MessageDecoding};
 pub(crate) use spec::registry::{
-    BytesEncoding, MirrorKey, OnTruncate, RegistryLogin, SchemaRegistry, SemanticType, UNCHANGED_VALUE,
-    WHOLE_MESSAGE, list_unchanged_forms,
+    BytesEncoding, MirrorKey, OnTruncate, RegistryLogin, SchemaRegistry, SemanticType, TombstoneEffect,
+    UNCHANGED_VALUE, WHOLE_MESSAGE, list_unchanged_forms,
 };
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};

@@ -18,7 +18,9 @@ pub use self::conflict::Conflict;
 use self::lineage::Lineage;
 use super::explain::{describe_columns, describe_window, format_millis};
 use super::expr::parser::parse_term;
-use super::{Aggregate, AggregateValue, Job, OutputHeader, SortKey, TopRecords, Window, topology};
+use super::{
+    Aggregate, AggregateValue, Job, NumberFormat, OutputHeader, SortKey, TopRecords, Window, topology,
+};
 use crate::language::digest::hex_sha256;
 use crate::language::value::Column;
 
@@ -87,6 +89,8 @@ pub(crate) struct Signature {
     /// The output columns by which the sink identifies a row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sink_key: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sink_key_number: Option<NumberFormat>,
     /// The output columns that become the headers of a Kafka message.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sink_headers: Vec<OutputHeader>,
@@ -135,8 +139,9 @@ impl Signature {
             output: job.output_columns(),
             selection: digest_selection(job),
             sink_key: job.sink.spec().key().to_vec(),
+            sink_key_number: job.sink.kafka().and_then(|topic| topic.key_number),
             sink_headers: job.sink.kafka().map(|topic| topic.headers.clone()).unwrap_or_default(),
-            delete_when: job.sink.postgres().and_then(|table| table.delete_when.clone()),
+            delete_when: job.sink.delete_when().cloned(),
         };
 
         signature.add_connectors(job);
@@ -282,6 +287,7 @@ impl Signature {
             && ((is_known && self.selection != new.selection)
                 || self.output != new.output
                 || self.sink_key != new.sink_key
+                || self.sink_key_number != new.sink_key_number
                 || self.delete_when != new.delete_when)
     }
 
@@ -321,8 +327,10 @@ impl Signature {
         if !key.iter().all(|name| self.output.iter().any(|column| column.name == *name)) {
             key.clone_from(&self.sink_key);
         }
+        let own_number = job.sink.kafka().and_then(|topic| topic.key_number);
+        let key_number = if key == self.sink_key { self.sink_key_number } else { own_number };
         job.sink.restore_columns(key, self.delete_when.clone());
-        job.sink.restore_headers(&self.sink_headers);
+        job.sink.restore_messages(&self.sink_headers, key_number);
         job
     }
 

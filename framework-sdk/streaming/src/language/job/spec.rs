@@ -112,8 +112,9 @@ impl Job {
     /// # Errors
     /// All problems found, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
-        let job = validate::parse_job(text)?;
+        let mut job = validate::parse_job(text)?;
         job.check_mirror()?;
+        job.inherit_header_encodings();
         Ok(job)
     }
 

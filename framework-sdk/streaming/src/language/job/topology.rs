@@ -108,6 +108,9 @@ pub(super) fn describe_decoding(source: &Source, index: usize) -> Option<String>
     }
 
     let decoding = &topic.decoding;
+    if let (Some(Taken::Key), Some(format)) = (topic.taken.get(index), decoding.key_number) {
+        return Some(format!("a binary {}", format.name()));
+    }
     let field = decoding.fields.get(index)?;
 
     let mut settings = Vec::new();

@@ -1,6 +1,6 @@
 //! Message processing in a slot, for Kafka and receivers, and its dry run, by which a receiver checks a request.
 
-use std::cell::Cell;
+use std::cell::{Cell, LazyCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,10 +12,11 @@ use super::slot::{SlotProgress, SlotRunner, decode_error, source_failure};
 use super::task::{SlotFailure, SlotTask};
 use crate::connectors::registry::{ChangeStamp, ReadError, TreeDecoder};
 use crate::connectors::sink::EncodedRows;
-use crate::connectors::sink::kafka::MessageLimits;
+use crate::connectors::sink::kafka::{MessageLimits, TOMBSTONE_MARK};
 use crate::connectors::source::SourceError;
 use crate::connectors::source::decode::{DecodeError, Row};
 use crate::connectors::source::kafka::{Message, MessageDecoder, MessageDrift};
+use crate::language::job::TombstoneEffect;
 use crate::language::value::Value;
 use crate::storage::position::Range;
 
@@ -48,6 +49,7 @@ impl SlotRunner {
     ) -> Result<u64, SlotFailure> {
         let Some(decoder) = self.new_message_decoder() else { return Ok(0) };
         let skip_tombstones = self.job.source.kafka().is_some_and(|topic| topic.skip_tombstones);
+        let tombstone_effect = LazyCell::new(|| self.job.find_tombstone_effect());
 
         let mut trees = match (self.job.source.kafka(), &self.schemas.cache) {
             (Some(topic), Some(cache)) => TreeDecoder::new(&self.job.source, topic, cache, decoder.parser())
@@ -80,6 +82,9 @@ impl SlotRunner {
                 progress.filtered += 1;
                 continue;
             }
+
+            let effect = if message.is_tombstone() { *tombstone_effect } else { TombstoneEffect::AsWritten };
+            progress.changes.has_lost_tombstone |= effect == TombstoneEffect::Lost;
 
             let start = progress.output.text.len();
             let mut stamp = None;
@@ -136,6 +141,9 @@ impl SlotRunner {
             });
             if let Some(stamp) = &stamp {
                 append_stamp(&mut progress.output, start, stamp);
+            }
+            if effect == TombstoneEffect::Forwarded {
+                append_to_rows(&mut progress.output, start, TOMBSTONE_MARK);
             }
 
             if let Err(error) = decoded {
@@ -356,7 +364,11 @@ fn raise_newest_time(partition: &str, event_ms: Option<i64>, progress: &mut Slot
 /// Adds `stamp` as the last field of each row from the byte `start` on. Its JSON has nothing that `COPY` escapes.
 fn append_stamp(output: &mut EncodedRows, start: usize, stamp: &ChangeStamp) {
     let stamp = serde_json::to_string(stamp).expect("plain data always serializes to JSON");
+    append_to_rows(output, start, &format!("\t{stamp}"));
+}
+
+fn append_to_rows(output: &mut EncodedRows, start: usize, suffix: &str) {
     for line in output.text.split_off(start).split_terminator('\n') {
-        output.text.extend([line, "\t", stamp.as_str(), "\n"]);
+        output.text.extend([line, suffix, "\n"]);
     }
 }

@@ -18,7 +18,8 @@ use crate::connectors::registry::{
 };
 use crate::connectors::source::kafka::{Message, MessageDecoder, sample_messages};
 use crate::language::job::{
-    Begin, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, OnBadRecord, WHOLE_MESSAGE,
+    Begin, Inputs, Job, KafkaTopic, MAX_COLUMNS, MessageFormat, NumberFormat, OnBadRecord, TombstoneEffect,
+    WHOLE_MESSAGE,
 };
 use crate::language::value::Type;
 
@@ -132,6 +133,10 @@ fn check_messages(job: &Job, messages: &[Message], report: &mut InputReport) -> 
         let warning =
             "a tombstone follows each deletion, which therefore counts twice; set `source.skip_tombstones`";
         report.warnings.push(warning.to_owned());
+    }
+
+    if job.find_tombstone_effect() == TombstoneEffect::Lost && messages.iter().any(Message::is_tombstone) {
+        report.warnings.push(format!("{}; {}", TombstoneEffect::LOSS, job.advise_on_tombstones()));
     }
 
     // The sample need not have a deletion to show that one would fail.
@@ -274,7 +279,9 @@ impl Draft {
 
         // Keys are optional, and a binary one may only look as if it named a schema.
         let keys = read(MessagePart::Key).unwrap_or_else(|error| {
-            draft.schema.warnings.push(format!("the keys are not read: {error}"));
+            let hint = suggest_numeric_keys(messages)
+                .map(|formats| format!("; or if they are binary numbers, set `key_format` to {formats}"));
+            draft.schema.warnings.push(format!("the keys are not read: {error}{}", hint.unwrap_or_default()));
             PartSample::default()
         });
         let is_framed =
@@ -532,6 +539,12 @@ fn render_identity(field: &SampledField, name: &str) -> String {
 
 fn render_list<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
     format!("[{}]", texts.into_iter().map(|text| quote(text)).collect::<Vec<_>>().join(", "))
+}
+
+fn suggest_numeric_keys(messages: &[Message]) -> Option<&'static str> {
+    let mut keys = messages.iter().filter_map(Message::raw_key);
+    let first = keys.next()?;
+    NumberFormat::suggest(first).filter(|_| keys.all(|key| key.len() == first.len()))
 }
 
 fn has_text_keys(messages: &[Message]) -> bool {

@@ -51,6 +51,9 @@ pub(crate) struct ChangeFindings {
     pub(crate) doubtful_nulls: BTreeSet<String>,
     pub(crate) has_keyless_change: bool,
     pub(crate) has_skipped_truncate: bool,
+    /// A tombstone has left its key in the output.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_lost_tombstone: bool,
 }
 
 impl ChangeFindings {
@@ -90,6 +93,7 @@ impl ChangeFindings {
         self.doubtful_nulls.extend(other.doubtful_nulls.iter().cloned());
         self.has_keyless_change |= other.has_keyless_change;
         self.has_skipped_truncate |= other.has_skipped_truncate;
+        self.has_lost_tombstone |= other.has_lost_tombstone;
     }
 
     /// Returns whether any new row was checked for its fields.

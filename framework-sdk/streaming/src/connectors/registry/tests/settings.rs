@@ -25,7 +25,7 @@ fn invalid_settings_name_their_key_and_show_no_password() {
         ),
         (format!("{AVRO} = 'https://h'\nregistry.tls_key_file = 'k'"), "needs both"),
         (format!("{AVRO} = 'http://h'\nenvelope = 'debezium'"), "source.columns: add"),
-        (column("from = 'deleted'"), "columns[0].from: needs `source.envelope"),
+        (column("from = 'envelope'"), "columns[0].from: needs `source.envelope"),
         (column("type = 'int', default = 1.5"), "columns[0].default: `1.5` is not a valid int"),
     ] {
         let error = parse_job(&source, "").unwrap_err();

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::message::{MessageLayout, OutputMessage};
 use crate::connectors::kafka::internal::{Record, RecordBatch, RecordHeader};
 use crate::connectors::registry::AvroEncoder;
-use crate::language::job::{Correction, KafkaCompression, KafkaTarget, OutputHeader, Rules};
+use crate::language::job::{Correction, KafkaCompression, KafkaTarget, Rules};
 
 /// The producer's buffer, less room for its own accounting.
 const MAX_MESSAGE_BYTES: u64 = (32 << 20) - 1024;
@@ -23,8 +23,7 @@ const FRAME_BYTES: u64 = 128;
 
 /// The messages that a topic accepts.
 pub(crate) struct MessageLimits {
-    key: Vec<String>,
-    headers: Vec<OutputHeader>,
+    target: KafkaTarget,
     /// Brokers apply this limit to a whole record batch, as it is sent and as it is stored.
     pub(super) max_bytes: u64,
     pub(super) sent_codec: Compression,
@@ -43,8 +42,7 @@ impl MessageLimits {
     pub(crate) fn new(target: &KafkaTarget) -> Self {
         let max_bytes = target.max_message_bytes.unwrap_or(u64::MAX).min(MAX_MESSAGE_BYTES);
         Self {
-            key: target.key.clone(),
-            headers: target.headers.clone(),
+            target: target.clone(),
             max_bytes,
             sent_codec: to_codec(target.compression),
             stored_codec: Compression::None,
@@ -64,8 +62,9 @@ impl MessageLimits {
     pub(crate) fn may_reject(&self, bytes: u64) -> bool {
         self.avro.is_some()
             || self.needs_key
-            || !self.headers.is_empty()
-            || self.add_codec_overhead(measure_batch(bytes * self.key.len() as u64, bytes, &[]))
+            || !self.target.headers.is_empty()
+            || self.target.key_number.is_some()
+            || self.add_codec_overhead(measure_batch(bytes * self.target.key.len() as u64, bytes, &[]))
                 > self.max_bytes
     }
 
@@ -75,12 +74,7 @@ impl MessageLimits {
             return None;
         }
 
-        let layout = MessageLayout {
-            key: &self.key,
-            headers: &self.headers,
-            avro: self.avro.as_deref(),
-            rules: self.rules,
-        };
+        let layout = MessageLayout { target: &self.target, avro: self.avro.as_deref(), rules: self.rules };
         let message = match layout.encode(line) {
             Ok(message) => message,
             Err(reason) => return Some(reason),
@@ -97,7 +91,8 @@ impl MessageLimits {
 
     /// Returns whether a batch of only this message is within the limit. It is compressed only if in doubt.
     fn fits(&self, OutputMessage { key, value, headers }: &OutputMessage<'_>) -> bool {
-        let plain_bytes = measure_batch(key.as_ref().map_or(0, Vec::len) as u64, value.len() as u64, headers);
+        let value_bytes = value.as_deref().map_or(0, <[u8]>::len) as u64;
+        let plain_bytes = measure_batch(key.as_ref().map_or(0, Vec::len) as u64, value_bytes, headers);
         if self.add_codec_overhead(plain_bytes) <= self.max_bytes {
             return true;
         }
@@ -107,8 +102,10 @@ impl MessageLimits {
                 return plain_bytes <= self.max_bytes;
             }
             let mut batch = RecordBatch::new().with_compression(codec);
-            let mut record =
-                Record::new(key.as_deref().map(Bytes::copy_from_slice), Some(Bytes::copy_from_slice(value)));
+            let mut record = Record::new(
+                key.as_deref().map(Bytes::copy_from_slice),
+                value.as_deref().map(Bytes::copy_from_slice),
+            );
             for (name, value) in headers {
                 record.headers.push(RecordHeader { key: name.clone().into(), value: value.clone() });
             }
@@ -202,10 +199,12 @@ mod tests {
 
     #[test]
     fn the_limit_applies_to_a_message_as_it_is_sent_and_as_it_is_stored() {
+        let text =
+            "name = 'a'\nsource.kind = 'generator'\nsink = { kind = 'kafka', brokers = 'h:1', topic = 't' }";
+        let job = crate::language::job::Job::from_toml_str(text).unwrap();
         let limits = |sent_codec, stored_codec| MessageLimits {
             avro: None,
-            key: Vec::new(),
-            headers: Vec::new(),
+            target: job.sink.kafka().unwrap().clone(),
             max_bytes: 1000,
             sent_codec,
             stored_codec,

@@ -29,7 +29,7 @@ use super::{Publication, PublishError, PublishRetry, Publisher, SinkConnector, S
 use crate::connectors::ServiceProbe;
 use crate::connectors::kafka::{Connection, KafkaFault, PartitionCursor, connect, list_offsets};
 use crate::connectors::registry::AvroEncoder;
-use crate::language::job::{Job, KafkaTarget, OutputHeader, Rules};
+use crate::language::job::{Job, KafkaTarget, Rules};
 use crate::language::value::Column;
 use crate::storage::conditions::{Conditions, ProblemKind};
 use crate::storage::register::{OutputFile, Register};
@@ -37,6 +37,7 @@ use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
 use limits::to_codec;
+pub(crate) use message::TOMBSTONE_MARK;
 use message::{MessageLayout, OutputMessage};
 use producer::SinkProducer;
 use topics::{TopicConfig, create_marker_topic};
@@ -101,7 +102,7 @@ impl SinkConnector for KafkaTarget {
             marker_risk: None,
             target: self.clone(),
             ranked_key_error: job.check_sink_key(&self.key),
-            columns: OutputHeader::list_value_columns(&self.headers, &job.output_columns()),
+            columns: self.list_value_columns(&job.output_columns()),
             avro: None,
             staging: files.staging().clone(),
             producer: None,
@@ -312,28 +313,21 @@ impl KafkaPublisher {
         file: &OutputFile,
     ) -> Result<(), PublishError> {
         let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
-        let layout = MessageLayout {
-            key: &self.target.key,
-            headers: &self.target.headers,
-            avro: self.avro.as_deref(),
-            rules: self.rules,
-        };
+        let layout = MessageLayout { target: &self.target, avro: self.avro.as_deref(), rules: self.rules };
 
         let mut in_flight = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let OutputMessage { key, value, headers } = layout
                 .encode(line)
                 .map_err(|reason| PublishError::permanent("checkpoint.path", reason.to_owned()))?;
-            let value = match value {
+
+            let mut record = Record::new(&self.target.topic, bytes::Bytes::new());
+            record.key = key.map(Into::into);
+            record.headers = headers;
+            record.value = value.map(|value| match value {
                 Cow::Borrowed(line) => content.slice_ref(line),
                 Cow::Owned(encoded) => encoded.into(),
-            };
-
-            let mut record = Record::new(&self.target.topic, value);
-            record.headers = headers;
-            if let Some(key) = key {
-                record = record.key(key);
-            }
+            });
 
             in_flight.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
             if in_flight.len() > MAX_IN_FLIGHT {

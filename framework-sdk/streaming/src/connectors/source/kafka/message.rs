@@ -9,7 +9,7 @@ use super::{headers, partition_name};
 use crate::connectors::registry::{MessageError, MessagePart, SchemaHeaders, find_schema_id};
 use crate::connectors::source::decode::{DecodeError, FieldParser, Row};
 use crate::connectors::source::format::{JsonDecoder, MemberCheck, csv_message_fields};
-use crate::language::job::{MessageFormat, Source, Taken};
+use crate::language::job::{MessageFormat, NumberFormat, Source, Taken};
 use crate::language::value::{CutColumns, Value};
 use crate::storage::register::MemberTally;
 
@@ -85,7 +85,7 @@ impl Message {
         format!("{}, message at offset {}", partition_name(topic, self.partition), self.offset)
     }
 
-    /// Returns the value of column `index`, which is read from the key as text or from the metadata.
+    /// Returns the value of column `index`, which is read from a plain key or from the metadata.
     #[inline]
     pub(crate) fn read_part(
         &self,
@@ -94,11 +94,8 @@ impl Message {
         parser: &FieldParser<'_>,
     ) -> Result<Value, Box<DecodeError>> {
         Ok(match (part, &self.key) {
-            (Taken::Key, Some(key)) => {
-                let invalid =
-                    |_| self.find_framing_error(MessagePart::Key).unwrap_or(DecodeError::KeyNotUtf8);
-                parser.parse_value(index, str::from_utf8(key).map_err(invalid)?)?
-            }
+            (Taken::Key, Some(key)) => self.read_key(key, index, parser)?,
+            (Taken::Deleted, _) => Value::Bool(self.is_tombstone()),
             (Taken::Header | Taken::Headers, _) => headers::read_column(&self.headers, index, parser)?,
             (Taken::Partition, _) => Value::Int(i64::from(self.partition)),
             (Taken::Offset, _) => Value::Int(i64::try_from(self.offset).unwrap_or(i64::MAX)),
@@ -107,9 +104,31 @@ impl Message {
         })
     }
 
-    /// Returns the error for a part that the job reads as plain, if it names a schema.
+    fn read_key(
+        &self,
+        key: &[u8],
+        index: usize,
+        parser: &FieldParser<'_>,
+    ) -> Result<Value, Box<DecodeError>> {
+        if let Some(format) = parser.source().kafka().and_then(|topic| topic.decoding.key_number) {
+            let invalid = || DecodeError::KeyNotNumber { format: format.name(), bytes: key.len() };
+            return parser.parse_member(index, &format.decode(key).ok_or_else(invalid)?);
+        }
+
+        // The bytes of a small number are valid UTF-8.
+        let text = str::from_utf8(key).map_err(|_| Box::new(DecodeError::KeyNotUtf8));
+        let value = text.and_then(|text| parser.parse_value(index, text));
+        value.map_err(|error| self.find_framing_error(MessagePart::Key).map_or(error, Box::new))
+    }
+
+    /// Returns the error for a part that the job reads as plain, if it names a schema or looks like a binary number.
     #[cold]
     pub(crate) fn find_framing_error(&self, part: MessagePart) -> Option<DecodeError> {
+        if part == MessagePart::Key
+            && let Some(formats) = self.raw_key().and_then(NumberFormat::suggest)
+        {
+            return Some(DecodeError::BinaryKey(formats));
+        }
         find_schema_id(self, part).map(|id| DecodeError::Message(MessageError::Framed { part, id }))
     }
 

@@ -118,6 +118,7 @@ impl Job {
             self.usage.ignored_hints.clone(),
             self.group_warnings(),
             self.change_stream_warnings(),
+            self.header_warnings(),
         ]
         .concat()
     }

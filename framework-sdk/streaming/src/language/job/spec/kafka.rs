@@ -1,6 +1,7 @@
 //! Kafka settings of a job file, shared by source and sink: clusters, credentials and topics.
 
 pub(super) mod headers;
+mod key_format;
 mod oauth;
 mod start;
 #[cfg(test)]
@@ -12,6 +13,8 @@ use serde::Serialize;
 use tepui_job_file::keys::{Key, KeyGroup};
 
 pub use self::headers::{HeaderColumns, OutputHeader};
+pub(crate) use self::key_format::KeyFormat;
+pub use self::key_format::NumberFormat;
 pub use self::oauth::{KafkaOauth, TokenEndpoint, TokenSource};
 pub use self::start::{KafkaStart, StartPoint};
 use super::receiver::{TlsFiles, read_tls};
@@ -85,7 +88,7 @@ pub(super) const SOURCE_KEYS: KeyGroup = KeyGroup {
         Key::boolean("skip_tombstones").about("Filter out messages without a value"),
         Key::choice("columns[].from", &MESSAGE_PARTS).default("value").about(
             "`\"value\"`, `\"key\"`, `\"partition\"` (`int`), `\"offset\"` (`int`), `\"timestamp\"` \
-             (`time`), `\"header\"` or `\"headers\"` (`json`); with `envelope`, also `\"deleted\"` (`bool`) or \
+             (`time`), `\"header\"`, `\"headers\"` (`json`) or `\"deleted\"` (`bool`); with `envelope`, also \
              `\"envelope\"`",
         ),
         Key::text("columns[].header")
@@ -204,7 +207,7 @@ pub enum Taken {
     Partition,
     Offset,
     Timestamp,
-    /// Whether a change event is a deletion.
+    /// Whether the message is a tombstone, or a change event that is a deletion.
     Deleted,
     /// A field of a change event itself, not of its row.
     Envelope,

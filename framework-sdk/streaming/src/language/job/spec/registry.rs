@@ -4,6 +4,7 @@
 //! latest version, so a batch gives the same rows whenever it runs.
 
 mod changes;
+mod copies;
 mod identity;
 mod output;
 mod semantic_type;
@@ -11,14 +12,16 @@ mod semantic_type;
 use std::path::{Path, PathBuf};
 
 use reqwest::Url;
+use serde::{Deserialize, Serialize};
 use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
 pub(crate) use self::changes::{Debezium, MirrorKey, OnTruncate, UNCHANGED_VALUE, list_unchanged_forms};
+pub(crate) use self::copies::TombstoneEffect;
 pub(crate) use self::identity::{FieldIdentity, WHOLE_MESSAGE};
 pub(super) use self::output::AVRO_OUTPUT_KEYS;
 pub use self::output::AvroOutput;
 pub(crate) use self::semantic_type::SemanticType;
-use super::kafka::{MessageFormat, Taken};
+use super::kafka::{KeyFormat, MessageFormat, NumberFormat, Taken};
 use super::secrets::{read_secret_path, secret_name};
 use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
@@ -28,13 +31,6 @@ use crate::language::value::{Type, Value};
 const MAX_URLS: usize = 8;
 pub(super) const MAX_ALIASES: usize = 16;
 
-const KEY_FORMATS: [(&str, Option<MessageFormat>); 5] = [
-    ("text", None),
-    ("json", Some(MessageFormat::Json)),
-    ("avro", Some(MessageFormat::Avro)),
-    ("protobuf", Some(MessageFormat::Protobuf)),
-    ("json_schema", Some(MessageFormat::JsonSchema)),
-];
 const MESSAGE_INDEXES: [(&str, bool); 2] = [("with_maps", true), ("without_maps", false)];
 pub(super) const ENCODINGS: [(&str, BytesEncoding); 3] =
     [("utf-8", BytesEncoding::Utf8), ("base64", BytesEncoding::Base64), ("hex", BytesEncoding::Hex)];
@@ -42,7 +38,7 @@ pub(super) const ENCODINGS: [(&str, BytesEncoding); 3] =
 pub(super) const DECODING_KEYS: KeyGroup = KeyGroup {
     reference: "Schemas",
     keys: &[
-        Key::choice("key_format", &KEY_FORMATS)
+        Key::choice("key_format", &KeyFormat::OF_SOURCE)
             .default_note("`\"text\"`; `format` with `envelope`")
             .about("{choices}"),
         Key::texts("registry.bad_schema_ids", 1000)
@@ -126,8 +122,9 @@ pub struct MessageDecoding {
     pub(crate) counts_maps: Option<bool>,
     /// The types of message that the columns were written for. Empty for any.
     pub(crate) message_types: Vec<String>,
-    /// `None` if keys are text.
+    /// `None` if keys are text or numbers.
     pub(crate) key_format: Option<MessageFormat>,
+    pub(crate) key_number: Option<NumberFormat>,
     pub(crate) debezium: Option<Debezium>,
     /// One for each column, if messages are decoded into trees. Empty for plain JSON and CSV.
     pub(crate) fields: Vec<FieldOptions>,
@@ -147,7 +144,8 @@ pub(crate) struct FieldOptions {
 }
 
 /// How bytes become text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum BytesEncoding {
     Utf8,
     Base64,
@@ -266,13 +264,14 @@ impl MessageDecoding {
     /// Reads the keys of a source whose values have `format`.
     pub(crate) fn read(section: &mut Section<'_>, format: MessageFormat, topic: &str) -> Self {
         let debezium = Debezium::read(section, format);
-        let key_format =
-            section.optional_choice("key_format", &KEY_FORMATS).unwrap_or(debezium.as_ref().map(|_| format));
+        let declared = section.optional_choice("key_format", &KeyFormat::OF_SOURCE);
+        let key_format = declared.map_or(debezium.as_ref().map(|_| format), KeyFormat::to_record);
+        let key_number = declared.and_then(KeyFormat::to_number);
         if format == MessageFormat::Csv && key_format.is_some() && debezium.is_none() {
-            section.report("key_format", "must be `text` with `format = \"csv\"`");
+            section.report("key_format", "must be `text` or a number with `format = \"csv\"`");
         }
 
-        let mut decoding = Self { key_format, debezium, ..Self::default() };
+        let mut decoding = Self { key_format, key_number, debezium, ..Self::default() };
         let formats = [Some(format), key_format];
         let needs_registry = formats.into_iter().flatten().any(MessageFormat::needs_schema);
         if !section.has("registry") {
@@ -311,7 +310,7 @@ impl MessageDecoding {
         part: Taken,
         format: MessageFormat,
     ) {
-        if self.debezium.is_none() && matches!(part, Taken::Deleted | Taken::Envelope) {
+        if self.debezium.is_none() && part == Taken::Envelope {
             section.report("from", "needs `source.envelope = \"debezium\"`");
         }
         let is_plain = matches!(format, MessageFormat::Json | MessageFormat::Csv);

@@ -18,7 +18,7 @@ use tepui_job_file::keys::{Key, KeyGroup, Kind, ValueType};
 
 use super::bucket::BucketAccess;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Guarantee, OutputHeader, expr};
+use crate::language::job::{Guarantee, NumberFormat, OutputHeader, expr};
 use crate::language::value::Column;
 
 pub(crate) use files::FileOutput;
@@ -226,6 +226,14 @@ impl Sink {
         if let SinkTarget::Kafka(topic) = &self.target { Some(topic) } else { None }
     }
 
+    /// Returns the output column that marks a deletion.
+    pub(crate) fn delete_when(&self) -> Option<&String> {
+        self.postgres()
+            .map(|table| &table.delete_when)
+            .or(self.kafka().map(|topic| &topic.delete_when))?
+            .as_ref()
+    }
+
     /// Replaces the settings that name columns, for a batch that was staged before they changed.
     pub(crate) fn restore_columns(&mut self, key: Vec<String>, delete_when: Option<String>) {
         match &mut self.target {
@@ -233,15 +241,20 @@ impl Sink {
                 table.key = key;
                 table.delete_when = delete_when;
             }
-            SinkTarget::Kafka(topic) => topic.key = key,
+            SinkTarget::Kafka(topic) => {
+                topic.key = key;
+                topic.delete_when = delete_when;
+            }
             SinkTarget::Table(columns) => *columns = key,
             SinkTarget::Files | SinkTarget::Webhook(_) | SinkTarget::Stdout => {}
         }
     }
 
-    /// Sets the headers with which an earlier job file staged its rows. Call it after the key is restored.
-    pub(crate) fn restore_headers(&mut self, headers: &[OutputHeader]) {
+    /// Sets the headers and the numeric key with which an earlier job file staged its rows. Call it after the key is
+    /// restored.
+    pub(crate) fn restore_messages(&mut self, headers: &[OutputHeader], key_number: Option<NumberFormat>) {
         if let SinkTarget::Kafka(topic) = &mut self.target {
+            topic.key_number = key_number;
             topic.headers = headers.to_vec();
             for header in &mut topic.headers {
                 header.is_kept |= topic.key.contains(&header.column);

@@ -12,8 +12,8 @@ use crate::connectors::registry::{ChangeFindings, DOUBTFUL_NULL_REMEDY, describe
 use crate::connectors::sink::PublishRetry;
 use crate::connectors::sink::postgres::WAITING_RETRY_INTERVAL;
 use crate::connectors::source::kafka::find_overtaken_message;
-use crate::language::job::Job;
 use crate::language::job::signature::{OPERATORS, Signature};
+use crate::language::job::{Job, TombstoneEffect};
 use crate::runtime::batch::SlotFailure;
 use crate::runtime::driver::EngineError;
 use crate::storage::conditions::{Conditions, ProblemKind};
@@ -22,6 +22,7 @@ use crate::storage::register::{ChangeSection, Register};
 const CHANGED: ProblemKind = ProblemKind("mirror_changed");
 const DOUBTFUL_NULL: ProblemKind = ProblemKind("change_lacks_value");
 const KEYLESS: ProblemKind = ProblemKind("mirror_without_key");
+const LOST_TOMBSTONE: ProblemKind = ProblemKind("tombstone_not_applied");
 const MISSING_COLUMN: ProblemKind = ProblemKind("mirror_missing_column");
 const OVERTAKEN_CHANGE: ProblemKind = ProblemKind("mirror_overtaken_change");
 const SKIPPED_CHANGE: ProblemKind = ProblemKind("mirror_skipped_change");
@@ -62,6 +63,10 @@ impl Participant for ChangeSection {
         }
         if results.iter().any(|result| result.bad > 0) {
             report_skipped_change(job, conditions, "bad records");
+        }
+        if findings.has_lost_tombstone {
+            let remedy = job.advise_on_tombstones();
+            conditions.raise_until_dismissed(LOST_TOMBSTONE, &job.name, TombstoneEffect::LOSS, remedy);
         }
         if findings.has_keyless_change && !self.has_keyless_changes {
             self.has_keyless_changes = true;

@@ -19,6 +19,9 @@ pub(crate) const OUTPUT_KEYS: KeyGroup = KeyGroup {
             .about("Up to {max} columns to write as [headers](../streaming/kafka.md#headers)"),
         Key::text("headers[].column").required().about("Output column"),
         Key::text("headers[].name").default_note("the column's").about("Name of the header"),
+        Key::choice("headers[].encoding", &ENCODINGS)
+            .default_note("that of a copied header, else `\"utf-8\"`")
+            .about("How the column holds the header's bytes: {choices}"),
         Key::boolean("headers[].expand").about("Write a header for each member of a `json` object"),
         Key::boolean("headers[].keep").about("Leave the column in the value too, as one of `key` always is"),
     ],
@@ -86,6 +89,9 @@ pub struct OutputHeader {
     pub(crate) name: Option<String>,
     /// Whether the value has the column too.
     pub(crate) is_kept: bool,
+    /// `None` is UTF-8, which the job file has not asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) encoding: Option<BytesEncoding>,
 }
 
 impl OutputHeader {
@@ -119,6 +125,7 @@ impl OutputHeader {
         Self {
             name: if expands { None } else { name.or_else(|| Some(column.clone())) },
             is_kept: section.boolean("keep") || key.contains(&column),
+            encoding: section.optional_choice("encoding", &ENCODINGS),
             column,
         }
     }
@@ -127,10 +134,5 @@ impl OutputHeader {
     pub(crate) fn is_in_value(headers: &[Self], column: &str) -> bool {
         let mut uses = headers.iter().filter(|header| header.column == column).peekable();
         uses.peek().is_none() || uses.any(|header| header.is_kept)
-    }
-
-    /// Returns those of the output columns that the value has.
-    pub(crate) fn list_value_columns(headers: &[Self], columns: &[Column]) -> Vec<Column> {
-        columns.iter().filter(|column| Self::is_in_value(headers, &column.name)).cloned().collect()
     }
 }

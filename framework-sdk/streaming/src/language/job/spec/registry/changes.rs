@@ -110,13 +110,15 @@ impl Debezium {
 
 /// The columns of the source, by index, that decide which row a change is for, and whether it reaches the sink.
 #[derive(Default)]
-struct Lineage {
-    /// Those from which the key of a PostgreSQL sink is computed.
-    key: BTreeSet<usize>,
+pub(super) struct Lineage {
+    /// Those of each column after the operators.
+    pub(super) origins: BTreeMap<String, BTreeSet<usize>>,
+    /// Those from which the key of a sink that can delete is computed.
+    pub(super) key: BTreeSet<usize>,
     /// Each operator that can drop a change, with those on which that depends.
-    drops: Vec<(&'static str, BTreeSet<usize>)>,
+    pub(super) drops: Vec<(&'static str, BTreeSet<usize>)>,
     /// Those that a `map`, a cast or a join computes with.
-    computed: BTreeSet<usize>,
+    pub(super) computed: BTreeSet<usize>,
     /// Those that a filter limits to one value.
     fixed: BTreeSet<usize>,
 }
@@ -136,9 +138,8 @@ impl Job {
             return Err(JobError::single("source.on_truncate", problem.to_owned()));
         }
 
-        let Some(table) = self.sink.postgres() else { return Ok(()) };
         let Some(marker) = topic.taken.iter().position(|part| *part == Taken::Deleted) else { return Ok(()) };
-        if table.delete_when.is_none() || self.aggregate.is_some() {
+        if self.sink.delete_when().is_none() || self.aggregate.is_some() {
             return Ok(());
         }
 
@@ -233,7 +234,7 @@ impl Job {
     }
 
     /// Follows the columns of the source through the operators. Returns `None` if a function hides their way.
-    fn trace_changes(&self) -> Option<Lineage> {
+    pub(super) fn trace_changes(&self) -> Option<Lineage> {
         let mut columns = self.source.columns.clone();
         let mut origins: BTreeMap<String, BTreeSet<usize>> = columns
             .iter()
@@ -299,10 +300,13 @@ impl Job {
             operator.apply_schema(&mut columns);
         }
 
-        if let Some(table) = self.sink.postgres() {
-            lineage.key = table.key.iter().filter_map(|name| origins.get(name)).flatten().copied().collect();
+        // A log of change events may have any key.
+        let is_log = self.source.is_change_stream() && self.sink.delete_when().is_none();
+        if self.sink.postgres().is_some() || !is_log {
+            let key = self.sink.spec().key().iter();
+            lineage.key = key.filter_map(|name| origins.get(name)).flatten().copied().collect();
         }
-        Some(lineage)
+        Some(Lineage { origins, ..lineage })
     }
 
     /// Describes the first operator that drops changes by a field of the row that is not known to be in its key.
@@ -370,7 +374,7 @@ impl Job {
         }
 
         match self.sink.postgres() {
-            Some(table) if table.delete_when.is_some() => {}
+            _ if self.sink.delete_when().is_some() => {}
             Some(table) if !table.key.is_empty() => warnings.push(format!(
                 "sink: deleted rows stay in the table, with nulls beside their key; set `delete_when = \"{marker}\"`"
             )),

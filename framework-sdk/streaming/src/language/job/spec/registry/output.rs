@@ -4,8 +4,8 @@ use serde_json::json;
 use tepui_job_file::keys::{Key, KeyGroup};
 
 use super::{SERVER_KEYS, SchemaRegistry};
+use crate::language::job::Job;
 use crate::language::job::parse::section::Section;
-use crate::language::job::{Job, OutputHeader};
 use crate::language::value::{Column, Type, scaled_decimal};
 
 /// The most that Spark, Flink and Parquet read.
@@ -13,7 +13,6 @@ const DECIMAL_PRECISION: u32 = 38;
 const PRIMITIVE_NAMES: [&str; 8] = ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
 
 const FORMATS: [(&str, bool); 2] = [("json", false), ("avro", true)];
-const KEY_FORMATS: [(&str, bool); 2] = [("text", false), ("avro", true)];
 
 pub(crate) const AVRO_OUTPUT_KEYS: KeyGroup = KeyGroup {
     reference: "sink",
@@ -21,9 +20,6 @@ pub(crate) const AVRO_OUTPUT_KEYS: KeyGroup = KeyGroup {
         Key::choice("format", &FORMATS).default("json").about(
             "`\"json\"`, or [`\"avro\"`](../streaming/schemas.md#avro-output) with a [`registry`](#schemas)",
         ),
-        Key::choice("key_format", &KEY_FORMATS)
-            .default("text")
-            .about("With Avro: `\"avro\"` writes `key` as a record"),
         Key::text("subject")
             .default_note("`\"<topic>-value\"`")
             .about("With Avro: subject of the value's schema"),
@@ -58,8 +54,12 @@ impl AvroOutput {
         topic: &str,
         columns: &[Column],
         key: &[String],
+        has_avro_key: bool,
     ) -> Option<Self> {
         if !section.choice("format", &FORMATS) {
+            if has_avro_key {
+                section.report("key_format", "needs `format = \"avro\"`");
+            }
             return None;
         }
 
@@ -79,7 +79,6 @@ impl AvroOutput {
             section.report("record_name", "expected an Avro name such as `com.example.Order`");
         }
 
-        let has_avro_key = section.choice("key_format", &KEY_FORMATS);
         if has_avro_key && key.is_empty() {
             section.report("key_format", "needs `key`");
         }
@@ -122,7 +121,7 @@ impl Job {
     pub(crate) fn describe_output_schemas(&self) -> Vec<(&'static str, String)> {
         let Some(target) = self.sink.kafka() else { return Vec::new() };
         let Some(output) = &target.avro else { return Vec::new() };
-        let columns = OutputHeader::list_value_columns(&target.headers, &self.output_columns());
+        let columns = target.list_value_columns(&self.output_columns());
 
         let mut lines = vec![(
             "schema",

@@ -4,19 +4,26 @@ use std::path::Path;
 
 use tepui_job_file::keys::{Key, KeyGroup};
 
+use super::postgres::read_delete_when;
 use super::{MAX_KEY_COLUMNS, Sink, SinkCapability, SinkProperties, SinkSpec, SinkTarget, read_key};
 use crate::language::job::parse::section::Section;
 use crate::language::job::spec::kafka::{
-    COMPRESSIONS, CONNECTION_KEYS, KafkaCluster, KafkaCompression, OutputHeader, headers, read_topic,
+    COMPRESSIONS, CONNECTION_KEYS, KafkaCluster, KafkaCompression, KeyFormat, NumberFormat, OutputHeader,
+    headers, read_topic,
 };
 use crate::language::job::spec::registry::AVRO_OUTPUT_KEYS;
 use crate::language::job::{AvroOutput, Guarantee};
-use crate::language::value::Column;
+use crate::language::value::{Column, Type};
 
 pub(super) const KEYS: KeyGroup = KeyGroup {
     reference: "sink",
     keys: &[
         Key::texts("key", MAX_KEY_COLUMNS).about("Message key: one column as is, several as a JSON array"),
+        Key::choice("key_format", &KeyFormat::OF_SINK).default("text").about(
+            "{choices}. With Avro, `\"avro\"` writes `key` as a record; see also \
+             [numeric keys](../streaming/kafka.md#numeric-keys)",
+        ),
+        Key::text("delete_when").about("A `bool` column; where it is true, the message is a tombstone"),
         Key::bytes("max_message_bytes", 1 << 10, 1 << 30)
             .about("A limit in addition to the topic's, {min} to {max}"),
         Key::choice("compression", &COMPRESSIONS)
@@ -39,6 +46,21 @@ pub struct KafkaTarget {
     /// `None` if rows are written as JSON.
     pub avro: Option<AvroOutput>,
     pub headers: Vec<OutputHeader>,
+    /// Set if the only column of `key` is written as a binary number.
+    pub key_number: Option<NumberFormat>,
+    /// A `bool` column that is not written. Where it is true, the message is a tombstone.
+    pub delete_when: Option<String>,
+}
+
+impl KafkaTarget {
+    /// Returns whether the value of a message has the output column `name`.
+    pub(crate) fn is_in_value(&self, name: &str) -> bool {
+        OutputHeader::is_in_value(&self.headers, name) && self.delete_when.as_deref() != Some(name)
+    }
+
+    pub(crate) fn list_value_columns(&self, columns: &[Column]) -> Vec<Column> {
+        columns.iter().filter(|column| self.is_in_value(&column.name)).cloned().collect()
+    }
 }
 
 impl SinkSpec for KafkaTarget {
@@ -86,13 +108,33 @@ fn read_kafka(section: &mut Section<'_>, columns: &[Column]) -> KafkaTarget {
     let topic = read_topic(section);
     let key = read_key(section, columns);
     let headers = OutputHeader::read_all(section, columns, &key);
-    KafkaTarget {
-        avro: AvroOutput::read(section, &topic, &OutputHeader::list_value_columns(&headers, columns), &key),
+    let key_format = section.choice("key_format", &KeyFormat::OF_SINK);
+    if let Some(format) = key_format.to_number() {
+        check_numeric_key(section, format, &AvroOutput::select_key(columns, &key));
+    }
+
+    let mut target = KafkaTarget {
+        avro: None,
+        key_number: key_format.to_number(),
+        delete_when: read_delete_when(section, columns, &key),
         headers,
         cluster,
         topic,
         key,
         max_message_bytes: section.has("max_message_bytes").then(|| section.bytes("max_message_bytes")),
         compression: KafkaCompression::read(section),
+    };
+    let values = target.list_value_columns(columns);
+    target.avro =
+        AvroOutput::read(section, &target.topic, &values, &target.key, key_format.to_record().is_some());
+    target
+}
+
+fn check_numeric_key(section: &mut Section<'_>, format: NumberFormat, key: &[Column]) {
+    let has_fraction = matches!(format, NumberFormat::Float | NumberFormat::Double);
+    match key {
+        [Column { kind, .. }] if *kind == Type::Int || (has_fraction && kind.is_number()) => {}
+        _ if has_fraction => section.report("key_format", "needs a `key` of one numeric column"),
+        _ => section.report("key_format", "needs a `key` of one `int` column"),
     }
 }

@@ -177,7 +177,11 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
     }
 }
 
-fn read_delete_when(section: &mut Section<'_>, columns: &[Column], key: &[String]) -> Option<String> {
+pub(super) fn read_delete_when(
+    section: &mut Section<'_>,
+    columns: &[Column],
+    key: &[String],
+) -> Option<String> {
     let name = section.optional_text("delete_when")?;
     let problem = match columns.iter().find(|column| column.name == name) {
         None => format!("unknown column `{name}`{}", expr::available_columns(columns)),

@@ -1,6 +1,7 @@
 //! Tests of connector settings, and of Kafka's timestamps, tombstones and message limits.
 
 mod kafka_headers;
+mod kafka_keys;
 mod kafka_losses;
 mod kafka_source;
 

@@ -68,6 +68,50 @@ async fn a_row_with_unwritable_headers_is_a_bad_record() {
     assert_eq!(describe_output(&broker), [r#"{"k":"a"} k=a"#]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_encoding_that_an_error_advises_passes_every_header_on_unchanged() {
+    let record =
+        Record::new("in", "{}").header("seen", vec![0_u8, 255]).header("trace", "00-ab").null_header("z");
+    let broker = start_broker([record.clone()]).await;
+    let Broker::Fake(fake) = &broker else { unreachable!() };
+    let write_settings = |encoding: &str| {
+        format!(
+            "source.kind = 'kafka'\nsource.brokers = '{}'\nsource.topic = 'in'\n\
+             source.columns = [{{ name = 'meta', from = 'headers', encoding = '{encoding}' }}]\n\
+             sql = 'SELECT meta AS renamed FROM source'\nsink.headers = [{{ column = 'renamed', expand = true }}]",
+            broker.servers()
+        )
+    };
+
+    broker.create_topic("plain", 1).await;
+    let error = Fixture::new(&broker, "plain").run(&write_settings("utf-8")).await.unwrap_err();
+    assert!(error.contains("set the column's `encoding` to `base64` or `hex`"), "{error}");
+
+    for encoding in ["base64", "hex"] {
+        broker.create_topic(encoding, 1).await;
+        Fixture::new(&broker, encoding).run(&write_settings(encoding)).await.unwrap();
+        assert_eq!(fake.committed_records(encoding).unwrap()[0].headers, record.headers);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_header_that_is_computed_from_an_encoded_one_needs_its_own_encoding() {
+    let broker = start_broker([Record::new("in", "{}").header("trace", "7")]).await;
+    let column = "source.columns = [{ name = 'all', from = 'headers', encoding = 'base64' }]";
+    let sql = "sql = \"SELECT \\\"all\\\" ->> 'trace' AS a FROM source\"";
+    let text = format!(
+        "name = 'a'\n{column}\n{sql}\nsource.kind = 'kafka'\nsource.brokers = 'h:1'\nsource.topic = 't'\n\
+         sink = {{ kind = 'kafka', brokers = 'h:1', topic = 'u', headers = [{{ column = 'a' }}] }}"
+    );
+    let warnings = Job::from_toml_str(&text).unwrap().expression_warnings();
+    assert!(warnings.concat().contains("set the same `encoding` here"), "{warnings:?}");
+
+    let headers = "sink.headers = [{ column = 'a', encoding = 'base64' },
+        { column = 'a', name = 'b', encoding = 'utf-8' }]";
+    Fixture::new(&broker, "out").copy_topic(&format!("{column}\n{sql}\n{headers}")).await;
+    assert_eq!(describe_output(&broker), ["{} a=7 b=Nw=="]);
+}
+
 fn parse(column: &str, headers: &str) -> Result<Job, String> {
     let topic = "kind = 'kafka'\nbrokers = 'localhost:1'\ntopic = 't'";
     let text = format!(

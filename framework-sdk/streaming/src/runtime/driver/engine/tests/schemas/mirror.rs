@@ -343,3 +343,118 @@ async fn a_check_warns_of_defaults_in_place_of_null_and_of_tombstones_in_a_log()
     fixture.produce([Record::tombstone("in", r#"{"id":1}"#)]).await;
     assert_has(&fixture.check(&settings), "set `source.skip_tombstones`");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn row_security_that_would_hide_a_deletion_stops_a_mirror_until_its_remedy_is_applied() {
+    let Some(server) = Postgres::start().await else { return };
+    Postgres::query(&server.url(), "CREATE ROLE writer LOGIN; GRANT CREATE ON SCHEMA public TO writer").await;
+    let deletes = "CREATE POLICY deletes ON @ FOR DELETE";
+
+    for (name, policy, remedy) in [
+        ("missing", "SELECT 1".to_owned(), format!("{deletes} TO writer USING (id > 0)")),
+        (
+            "foreigners",
+            format!("{deletes} TO tepui USING (true)"),
+            "ALTER POLICY deletes ON @ TO PUBLIC".to_owned(),
+        ),
+        ("narrow", format!("{deletes} USING (id > 5)"), "ALTER ROLE writer BYPASSRLS".to_owned()),
+    ] {
+        let mirror = Mirror::start(&server, name, "v text").await;
+        let setup = format!(
+            "INSERT INTO @ VALUES (2, 'b'); GRANT ALL ON @ TO writer; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; \
+             CREATE POLICY reads ON @ FOR SELECT USING (id > 0); CREATE POLICY updates ON @ FOR UPDATE USING (true); \
+             CREATE POLICY inserts ON @ FOR INSERT WITH CHECK (true); {policy}"
+        );
+        mirror.query(&setup.replace('@', name)).await;
+        mirror.fixture.produce([update(0, 1, 1, "a"), send(0, 2, &create_event("d", 2, &Value::Null))]).await;
+
+        let as_writer = [("sink.url", mirror.url.replace("user=tepui", "user=writer").into())];
+        assert_has(&mirror.run(&as_writer).await.unwrap_err(), "row-level security would hide deletions");
+        mirror.query(&remedy.replace('@', name)).await;
+        mirror.run(&as_writer).await.unwrap();
+        assert_eq!(mirror.read_table().await, "1,a", "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_follows_its_source_to_a_replica() {
+    let Some(server) = Postgres::start().await else { return };
+    let change = |partition, operation: &str, id: i32, file: &str, number: u64| {
+        let source = json!({
+            "connector": "mariadb", "server_id": 1, "ts_ms": 1000, "file": file, "pos": 4,
+            "gtid": format!("0-1-{number}")
+        });
+        send(partition, id, &json!({ "op": operation, "after": { "id": id, "v": file }, "source": source }))
+    };
+
+    let mirror = Mirror::start(&server, "t", "v text").await;
+    mirror.fixture.produce([1, 2, 3].map(|id| change(0, "c", id, "b.4", 1))).await;
+    mirror.run_until(&[], "1,b.4 2,b.4 3,b.4").await;
+    mirror
+        .fixture
+        .produce([change(0, "u", 1, "b.1", 2), change(0, "d", 2, "b.1", 3), change(1, "u", 3, "b.1", 4)])
+        .await;
+    mirror.run_until(&[], "1,b.1 3,b.1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_fills_arrays_and_truncates_by_a_converted_key() {
+    let Some(server) = Postgres::start().await else { return };
+    let mirror = Mirror::start(&server, "t", "v text[]").await;
+    let edits = [declare("type = 'json'"), ("sql", "SELECT id::float AS id, v, gone FROM source".into())];
+    mirror.fixture.produce([update(0, 1, 1, vec!["a", "b"])]).await;
+    mirror.run_until(&edits, "1,{a,b}").await;
+    mirror
+        .fixture
+        .produce([send(0, 0, &create_event("t", 2, &Value::Null)), update(0, 3, 2, vec!["c"])])
+        .await;
+    mirror.run_until(&edits, "2,{c}").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_remedy_for_a_plain_tombstone_deletes_its_row() {
+    let Some(server) = Postgres::start().await else { return };
+    let mirror = Mirror::start(&server, "t", "v text").await;
+    let records = [Record::new("in", r#"{"v":"a"}"#).key("1"), Record::new("in", r#"{"v":"b"}"#).key("2")];
+    mirror.fixture.produce(records.into_iter().chain([Record::tombstone("in", "1")])).await;
+    let write_settings = |column: &str| {
+        format!(
+            "source.columns = [{{ name = 'id', type = 'int', from = 'key' }}, {{ name = 'v' }}, {column}]\n\
+             sink.kind = 'postgres'\nsink.url = '{}'\nsink.table = 't'\nsink.key = ['id']\n",
+            mirror.url
+        )
+    };
+
+    let report = mirror.fixture.check(&write_settings(""));
+    let quote = |start: &str| report.split('`').find(|text| text.starts_with(start)).expect(&report);
+    mirror.fixture.run(&(write_settings(quote("{ name")) + quote("sink.delete_when"))).await.unwrap();
+    assert_eq!(mirror.read_table().await, "2,b");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tombstone_passes_between_topics_in_avro_with_a_numeric_key() {
+    for (column, setting) in [("", ""), ("{ name = 'gone', from = 'deleted' }", "sink.delete_when = 'gone'")]
+    {
+        let fixture = Fixture::start().await;
+        let id = fixture.registry.add("s", "AVRO", NUMBER);
+        let key = 7_i64.to_be_bytes().to_vec();
+        let records =
+            [Record::new("in", frame(id, &[2])).key(key.clone()), Record::tombstone("in", key.clone())];
+        fixture.produce(records).await;
+
+        let settings = format!(
+            "source.format = 'avro'\nsource.key_format = 'long'\n\
+             source.columns = [{{ name = 'k', type = 'int', from = 'key' }}, \
+             {{ name = 'n', type = 'int' }}, {column}]\n\
+             {}\nsink.key = ['k']\nsink.key_format = 'long'\n{setting}",
+            fixture.avro_sink()
+        );
+        fixture.run(&settings).await.unwrap();
+
+        let Broker::Fake(broker) = &fixture.broker else { unreachable!() };
+        let written = broker.committed_records("out").unwrap();
+        assert!(written.iter().all(|record| record.key.as_deref() == Some(&key[..])));
+        let values = written.iter().map(|record| record.value.as_ref().map(|value| &value[5..]));
+        assert_eq!(Vec::from_iter(values), [Some(&[2, 14, 2, 2][..]), None]);
+    }
+}
