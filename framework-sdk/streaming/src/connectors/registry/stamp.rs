@@ -33,6 +33,7 @@ pub(crate) struct ChangeStamp {
     /// A checksum of the table's name, or 0 if the event has none.
     pub(crate) table: u32,
     pub(crate) position: Option<LogPosition>,
+    /// Stored only if there is one, and never by release 0.4.0 or an earlier one.
     #[serde(default)]
     pub(crate) gtid: Option<Gtid>,
 }
@@ -413,5 +414,11 @@ mod tests {
         let text = r#"["partial",0,0,0,null,0,0,{"wal":[10,20,1]}]"#;
         assert_eq!(serde_json::to_string(&wal("u", Some(10), 20, 1)).unwrap(), text);
         assert_eq!(serde_json::from_str::<ChangeStamp>(text).unwrap(), wal("u", Some(10), 20, 1));
+
+        let text = r#"["partial",0,0,0,null,0,0,{"wal":[10,20,1]},[3567817543,7]]"#;
+        let gtid = read("u", &json!({ "server_id": 1, "gtid": "0-1-7" })).gtid;
+        let stamp = ChangeStamp { gtid, ..wal("u", Some(10), 20, 1) };
+        assert_eq!(serde_json::to_string(&stamp).unwrap(), text);
+        assert_eq!(serde_json::from_str::<ChangeStamp>(text).unwrap(), stamp);
     }
 }

@@ -92,7 +92,7 @@ pub use spec::receiver::{Protocol, Receiver, TlsFiles};
 pub use spec::registry::{AvroOutput, MessageDecoding};
 pub(crate) use spec::registry::{
     BytesEncoding, MirrorKey, OnTruncate, RegistryLogin, SchemaRegistry, SemanticType, TombstoneEffect,
-    UNCHANGED_VALUE, WHOLE_MESSAGE, list_unchanged_forms,
+    UNCHANGED_ARRAY, UNCHANGED_VALUE, WHOLE_MESSAGE, list_unchanged_forms,
 };
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use spec::secrets::{load_password, sink_password_key};

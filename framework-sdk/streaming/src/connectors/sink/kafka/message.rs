@@ -12,7 +12,8 @@ use crate::connectors::registry::{AvroEncoder, decode_bytes};
 use crate::language::job::{BytesEncoding, KafkaTarget, OutputHeader, Rules};
 use crate::language::value::write_json_string;
 
-/// Ends the staged row of a tombstone that the job forwards. It is white space in JSON, and a stored format.
+/// Ends the staged row of a tombstone that the job forwards. It is a stored format: white space in JSON, which
+/// no staged row of release 0.4.0 or an earlier one ends in.
 pub(crate) const TOMBSTONE_MARK: &str = "\t";
 /// The client library sends no message with more.
 const MAX_HEADERS: usize = 10_000;

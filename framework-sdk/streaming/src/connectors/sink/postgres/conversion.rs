@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 
 use super::copy_text::unescape;
 use crate::connectors::sink::format::write_copy_text;
+use crate::language::job::{UNCHANGED_ARRAY, UNCHANGED_VALUE};
 use crate::language::time::{Zone, write_rfc3339_us};
 use crate::language::value::{Column, Type, Value, scaled_decimal};
 
@@ -64,6 +65,8 @@ pub(super) struct RowConverter {
 struct FieldConverter {
     target: TargetType,
     zone: Option<Zone>,
+    /// Whether a field can be [`UNCHANGED_VALUE`].
+    is_mirror: bool,
 }
 
 impl RowConverter {
@@ -72,6 +75,7 @@ impl RowConverter {
         columns: &[Column],
         types: &BTreeMap<String, TargetType>,
         zones: &BTreeMap<String, Zone>,
+        is_mirror: bool,
     ) -> Self {
         let mut fields = BTreeMap::new();
         for (position, Column { name, kind }) in columns.iter().enumerate() {
@@ -85,7 +89,7 @@ impl RowConverter {
                 _ => zone.is_some(),
             };
             if is_converted {
-                fields.insert(position, FieldConverter { target, zone });
+                fields.insert(position, FieldConverter { target, zone, is_mirror });
             }
         }
         Self { fields }
@@ -129,6 +133,9 @@ impl FieldConverter {
     fn convert(&self, field: &str) -> Option<String> {
         if !self.target.is_array {
             return self.convert_scalar(field);
+        }
+        if self.is_mirror && field == UNCHANGED_VALUE {
+            return Some(UNCHANGED_ARRAY.to_owned());
         }
         if field == "null" {
             return Some("\\N".to_owned());
@@ -209,7 +216,7 @@ mod tests {
         let name = || "c".to_owned();
         let types = BTreeMap::from([(name(), TargetType::identify(output, element_output))]);
         let zones = BTreeMap::from([(name(), Zone::from_name("America/St_Johns").unwrap())]);
-        RowConverter::new(&[Column { name: name(), kind }], &types, &zones)
+        RowConverter::new(&[Column { name: name(), kind }], &types, &zones, false)
     }
 
     #[test]
@@ -228,6 +235,7 @@ mod tests {
             (Type::Json, "array_out", "int4out", "[[[[[[[1]]]]]]]", "[[[[[[[1]]]]]]]"),
             (Type::Json, "array_out", "textout", "\\N", "\\N"),
             (Type::Json, "array_out", "textout", "7", "7"),
+            (Type::Json, "array_out", "textout", UNCHANGED_VALUE, UNCHANGED_VALUE),
             (Type::Text, "array_out", "textout", "[1]", "[1]"),
         ] {
             assert_eq!(create_converter(kind, output, element_output).convert_line(field), expected);

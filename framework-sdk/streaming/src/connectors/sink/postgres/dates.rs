@@ -9,7 +9,7 @@ use crate::language::job::{Correction, Job, Operator, Term, TimeFormat, Window};
 use crate::language::time::Zone;
 
 /// 2024-01-01 and 2024-07-01, of which one is in daylight saving time, if a zone has that.
-pub(super) const SEASONS_MS: [i64; 2] = [1_704_067_200_000, 1_719_792_000_000];
+const SEASONS_MS: [i64; 2] = [1_704_067_200_000, 1_719_792_000_000];
 const BOUNDS: [&str; 2] = ["window_start", "window_end"];
 
 /// A time in the job's output.

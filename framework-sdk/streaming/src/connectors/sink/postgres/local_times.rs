@@ -5,8 +5,9 @@
 //! job finds it. A column without a record gets UTC.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use super::dates::{Origin, SEASONS_MS, find_applied_zone, trace_origin};
+use super::dates::{Origin, find_applied_zone, trace_origin};
 use super::session::Session;
 use super::sql::{Statements, literal};
 use crate::connectors::sink::PublishError;
@@ -15,20 +16,23 @@ use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
 const ZONE_TABLE: &str = "tepui_stream_zone";
+/// The years 2000 to 2036, in which a zone is searched for clocks that go back.
+const SEARCHED_MS: Range<i64> = 946_684_800_000..2_114_380_800_000;
+const SEARCH_STEP_MS: usize = 20 * 86_400_000;
 
 /// An output column that may hold instants.
 struct Candidate {
     column: Column,
     /// `None` for UTC.
     zone: Option<Zone>,
-    /// It is in the key, and two of its times can have the same local time.
-    may_collide: bool,
+    /// It is in the key, and has other times than the starts of days.
+    is_hourly_key: bool,
 }
 
 /// Finds the zones of the target's `timestamp` columns.
 #[derive(Default)]
 pub(super) struct LocalTimes {
-    unchecked: Vec<Candidate>,
+    candidates: Vec<Candidate>,
     /// Under older rules, a time may be a wall clock that the job has computed itself.
     may_convert: bool,
     /// By column.
@@ -48,40 +52,43 @@ impl LocalTimes {
         };
         let columns = job.output_columns().into_iter().filter(may_hold_instants);
         Self {
-            unchecked: columns.map(|column| Candidate::new(job, column)).collect(),
+            candidates: columns.map(|column| Candidate::new(job, column)).collect(),
             may_convert: job.rules.applies(Correction::JobZone),
             ..Self::default()
         }
     }
 
-    /// Finds the zones, unless that is done. A job `is_new` until its first commit.
+    /// Finds the zones for a batch: while the table is empty, another job may record its own. A job `is_new` until its
+    /// first commit.
+    ///
+    /// # Errors
+    /// If the keys of a new job would collide in a recorded zone.
     pub(super) async fn check(
         &mut self,
         session: &Session,
         statements: &Statements,
         is_new: bool,
     ) -> Result<(), PublishError> {
-        self.unchecked.retain(|Candidate { column, .. }| {
-            statements
-                .target_columns
-                .types
-                .get(&column.name)
-                .is_some_and(|target| target.drops_zone(column.kind))
+        self.candidates.retain(|Candidate { column, .. }| {
+            let target = statements.target_columns.types.get(&column.name);
+            target.is_some_and(|target| target.drops_zone(column.kind))
         });
-        if self.unchecked.is_empty() {
-            return Ok(());
-        }
 
-        if self.may_convert {
+        if self.may_convert && !self.candidates.is_empty() {
             if is_new {
                 self.record_zones(session, &statements.table).await?;
             }
             self.zones = read_zones(session, &statements.table).await?;
-            self.zones.retain(|name, _| self.unchecked.iter().any(|own| own.column.name == *name));
+            self.zones.retain(|name, _| self.candidates.iter().any(|own| own.column.name == *name));
         }
 
-        self.note = self.unchecked.iter().find_map(|own| own.describe(self.zones.get(&own.column.name)));
-        self.unchecked.clear();
+        let recorded = |own: &Candidate| self.zones.get(&own.column.name);
+        let describe = |own: &Candidate| own.describe(recorded(own));
+        let colliding = self.candidates.iter().find(|own| own.may_collide(recorded(own)));
+        match colliding.and_then(describe) {
+            Some(problem) if is_new => return Err(PublishError::permanent("sink.key", problem)),
+            note => self.note = note.or_else(|| self.candidates.iter().find_map(describe)),
+        }
         Ok(())
     }
 
@@ -99,9 +106,9 @@ impl LocalTimes {
         }
 
         // The columns of one row stay comparable, so all are local or none.
-        let may_collide = self.unchecked.iter().any(|own| own.may_collide);
+        let may_collide = self.candidates.iter().any(|own| own.may_collide(own.zone.as_ref()));
         let mut script = Vec::new();
-        for Candidate { column, zone, .. } in &self.unchecked {
+        for Candidate { column, zone, .. } in &self.candidates {
             let field = literal(&column.name);
             script.push(format!("DELETE FROM {ZONE_TABLE} WHERE {} AND field = {field}", match_table(table)));
             if let Some(zone) = zone.as_ref().filter(|_| !may_collide) {
@@ -135,19 +142,24 @@ impl Candidate {
             Origin::WindowBound => job.aggregate.as_ref().is_some_and(|all| all.window.has_whole_days()),
             Origin::Computed(Some(term)) => term.starts_day(),
         };
-        let repeats_hour = |zone: &Zone| zone.offset_ms(SEASONS_MS[0]) != zone.offset_ms(SEASONS_MS[1]);
         let is_key = job.sink.spec().key().contains(&column.name);
-        Self { may_collide: is_key && !starts_day && zone.as_ref().is_some_and(repeats_hour), column, zone }
+        Self { column, zone, is_hourly_key: is_key && !starts_day }
+    }
+
+    /// Returns whether two keys can have the same local time in `zone`.
+    fn may_collide(&self, zone: Option<&Zone>) -> bool {
+        let Some(zone) = zone.filter(|_| self.is_hourly_key) else { return false };
+        !SEARCHED_MS.step_by(SEARCH_STEP_MS).map(|time_ms| zone.offset_ms(time_ms)).is_sorted()
     }
 
     /// Returns the note for a column that gets its times in the `recorded` zone, if that is not what the job means.
     fn describe(&self, recorded: Option<&Zone>) -> Option<String> {
         let written = recorded.map_or("UTC", Zone::name);
         let meant = self.zone.as_ref().map_or("UTC", Zone::name);
-        let effect = if written != meant {
+        let effect = if self.may_collide(recorded) {
+            format!("its times in {written} repeat keys when the clocks go back")
+        } else if written != meant {
             format!("gets its times in {written}, not in {meant}")
-        } else if self.may_collide {
-            "repeats keys when the clocks go back".to_owned()
         } else {
             return None;
         };

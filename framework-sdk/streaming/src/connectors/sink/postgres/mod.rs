@@ -17,9 +17,9 @@
 //! ```text
 //! publisher.rs  publishes one batch
 //! dates.rs      times that go into date columns
-//! local_times.rs the zone of times that go into timestamp columns
-//! conversion.rs staged fields → the types of the table's columns
-//! row_security.rs policies that would hide deletions
+//! local_times.rs  the zone of times that go into timestamp columns
+//! conversion.rs  staged fields → the types of the table's columns
+//! row_security.rs  policies that would hide deletions
 //! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! inline.rs     a small batch as a constant in its statement

@@ -247,11 +247,7 @@ impl PostgresPublisher {
         &'a mut self,
         register: &'a Register,
     ) -> Result<Option<LoadedBatch<'a>>, PublishError> {
-        if self.statements.deletion.is_some() {
-            let session = self.take_session().await?;
-            self.row_security_note = check_deletions(&session, &self.statements.table).await?;
-            self.session = Some(session);
-        }
+        Box::pin(self.check_table(register)).await?;
         if self.uses_marker && self.is_published(register).await? {
             return Ok(None);
         }
@@ -275,6 +271,17 @@ impl PostgresPublisher {
             return Ok(None);
         }
         Err(error)
+    }
+
+    /// Reads what others can change between two batches: the table's policies, and the zones of its columns.
+    async fn check_table(&mut self, register: &Register) -> Result<(), PublishError> {
+        let session = self.take_session().await?;
+        if self.statements.deletion.is_some() {
+            self.row_security_note = check_deletions(&session, &self.statements.table).await?;
+        }
+        self.local_times.check(&session, &self.statements, register.committed.batch == 0).await?;
+        self.session = Some(session);
+        Ok(())
     }
 
     /// Moves the marker next to the last committed batch, unless it has changed since `first_read`.
@@ -350,10 +357,7 @@ impl PostgresPublisher {
     /// Reads the marker and returns whether the last committed batch has been applied.
     async fn is_published(&mut self, register: &Register) -> Result<bool, PublishError> {
         let session = self.take_session().await?;
-        let is_new = register.committed.batch == 0;
-        self.dates.run(&session, &self.statements.table, is_new).await?;
-        Box::pin(self.local_times.check(&session, &self.statements, is_new)).await?;
-
+        self.dates.run(&session, &self.statements.table, register.committed.batch == 0).await?;
         let row = session.run_transaction(&sql::select_marker(register)).await?;
         self.session = Some(session);
 
@@ -367,8 +371,11 @@ impl PostgresPublisher {
     async fn load_rows(&mut self, register: &Register, method: Method) -> Result<Session, BatchError> {
         self.loaded = LoadedRows { count: count_rows(register), ..LoadedRows::default() };
         let session = self.take_session().await?;
+        let types = &self.statements.target_columns.types;
+        let is_mirror = self.mirror.is_some() && self.statements.deletion.is_some();
         self.statements.converter =
-            RowConverter::new(&self.columns, &self.statements.target_columns.types, &self.local_times.zones);
+            RowConverter::new(&self.columns, types, &self.local_times.zones, is_mirror);
+
         if method == Method::InRanges && self.omits_rejected_rows {
             session.create_if_missing(sql::REJECTION_TABLE, &rejections::create_table()).await?;
         }

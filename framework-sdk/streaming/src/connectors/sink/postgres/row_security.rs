@@ -27,35 +27,59 @@ enum Deletable {
 /// # Errors
 /// If they may not even reach those.
 pub(super) async fn check_deletions(session: &Session, table: &str) -> Result<Option<String>, PublishError> {
-    // The role 0 is `PUBLIC`. A table with row security and no policy has one row of nulls.
-    let select = format!(
-        "SELECT polcmd, polpermissive, pg_get_expr(polqual, polrelid) FROM (SELECT) AS one \
-         LEFT JOIN pg_policy ON polrelid = {0}::regclass AND EXISTS (SELECT FROM unnest(polroles) AS id \
-         WHERE CASE id WHEN 0 THEN true ELSE pg_has_role(id, 'USAGE') END) WHERE row_security_active({0}::regclass)",
-        literal(table)
-    );
-    let rows = session.send(&select).await?;
-    if rows.is_empty() {
-        return Ok(None);
-    }
+    let rows = session.send(&select_policies(table)).await?;
+    let mut note = None;
+    for rows in rows.chunk_by(|one, other| (one.get(0), one.get(1)) == (other.get(0), other.get(1))) {
+        let guarded = rows[0].get(0).unwrap_or_default();
+        let role = rows[0].get(1).unwrap_or_default();
+        let policies = rows.iter().filter_map(|row| {
+            Some(Policy { command: row.get(2)?, is_permissive: row.get(3)? == "t", condition: row.get(4)? })
+        });
 
-    let policies = rows.iter().filter_map(|row| {
-        Some(Policy { command: row.get(0)?, is_permissive: row.get(1)? == "t", condition: row.get(2)? })
-    });
-    match find_deletable(&Vec::from_iter(policies)) {
-        Deletable::All => Ok(None),
-        Deletable::Visible => Ok(Some(format!(
-            "row-level security hides some rows of {table}, which `sink.delete_when` cannot delete; if the job must \
-             delete those too, give its user BYPASSRLS"
-        ))),
-        Deletable::Fewer => Err(PublishError::denied(
-            "sink.table",
-            format!(
-                "row-level security would hide deletions from {table}; give the user in `sink.url` a policy for \
-                 DELETE with the same condition as each policy for SELECT, or BYPASSRLS"
-            ),
-        )),
+        match find_deletable(&Vec::from_iter(policies)) {
+            Deletable::All => {}
+            Deletable::Visible => {
+                note = Some(format!(
+                    "row-level security hides some rows of {guarded}, which `sink.delete_when` cannot delete; if the \
+                     job must delete those too, give the role {role} BYPASSRLS"
+                ));
+            }
+            Deletable::Fewer => {
+                let message = format!(
+                    "row-level security would hide deletions from {guarded}; give the role {role} a policy for DELETE \
+                     with the same condition as each policy for SELECT, or BYPASSRLS"
+                );
+                return Err(PublishError::denied("sink.table", message));
+            }
+        }
     }
+    Ok(note)
+}
+
+/// Selects each table whose row security a deletion from `table` must pass, the role that counts there, and its
+/// policies. A table without any has one row of nulls.
+///
+/// A view acts as its owner, unless it has `security_invoker`. A table from which the role may not delete is at most
+/// read by the view. In `polroles`, 0 is `PUBLIC`.
+fn select_policies(table: &str) -> String {
+    format!(
+        "WITH RECURSIVE reached (relation, actor) AS (SELECT {}::regclass::oid, current_user::name UNION \
+             SELECT refobjid, CASE WHEN EXISTS (SELECT FROM pg_options_to_table(reloptions) \
+                 WHERE CASE option_name WHEN 'security_invoker' THEN option_value::boolean END) \
+                 THEN current_user ELSE pg_get_userbyid(relowner) END \
+             FROM reached JOIN pg_class ON pg_class.oid = relation AND relkind = 'v' \
+             JOIN pg_rewrite ON ev_class = relation \
+             JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = pg_rewrite.oid \
+                 AND refclassid = 'pg_class'::regclass AND refobjid <> relation) \
+         SELECT relation::regclass, quote_ident(actor), polcmd, polpermissive, pg_get_expr(polqual, polrelid) \
+         FROM reached JOIN pg_class ON pg_class.oid = relation JOIN pg_roles ON rolname = actor \
+         LEFT JOIN pg_policy ON polrelid = relation AND EXISTS (SELECT FROM unnest(polroles) AS id \
+             WHERE CASE id WHEN 0 THEN true ELSE pg_has_role(actor, id, 'USAGE') END) \
+         WHERE relrowsecurity AND NOT rolsuper AND NOT rolbypassrls \
+             AND (relforcerowsecurity OR NOT pg_has_role(actor, relowner, 'USAGE')) \
+             AND has_table_privilege(actor, relation, 'DELETE') ORDER BY relation, actor",
+        literal(table)
+    )
 }
 
 /// A row must pass one permissive policy and all restrictive ones, both for `SELECT` and for `DELETE`.

@@ -15,7 +15,9 @@ use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use tepui_job_file::keys::{Key, KeyGroup, ValueType};
 
-pub(crate) use self::changes::{Debezium, MirrorKey, OnTruncate, UNCHANGED_VALUE, list_unchanged_forms};
+pub(crate) use self::changes::{
+    Debezium, MirrorKey, OnTruncate, UNCHANGED_ARRAY, UNCHANGED_VALUE, list_unchanged_forms,
+};
 pub(crate) use self::copies::TombstoneEffect;
 pub(crate) use self::identity::{FieldIdentity, WHOLE_MESSAGE};
 pub(super) use self::output::AVRO_OUTPUT_KEYS;

@@ -379,8 +379,10 @@ async fn copy_changes(
     let mut converter = LineConverter::default();
     let mut finder = UnchangedFinder::default();
     for change in changes {
+        finder.scan(change.line.as_bytes());
+        finder.scan(b"\n");
+
         let line = format!("{}\n", statements.converter.convert_line(&change.line));
-        finder.scan(line.as_bytes());
         let line = if method == Method::InRanges { converter.convert(line.as_bytes()) } else { line };
         copy.write(line.as_bytes()).await?;
     }

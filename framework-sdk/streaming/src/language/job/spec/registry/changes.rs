@@ -48,12 +48,16 @@ pub(super) const KEYS: KeyGroup = KeyGroup {
     includes: &[],
 };
 
-/// Returns [`UNCHANGED_VALUE`] as PostgreSQL writes it. `bytea` and `tsvector` have their own ways.
-pub(crate) fn list_unchanged_forms() -> [String; 3] {
+/// [`UNCHANGED_VALUE`] in an array column. It fits any type of element, and no JSON array gets such bounds.
+pub(crate) const UNCHANGED_ARRAY: &str = "[-2000000000:-2000000000]={NULL}";
+
+/// Returns [`UNCHANGED_VALUE`] as PostgreSQL writes it. `bytea`, `tsvector` and arrays have their own ways.
+pub(crate) fn list_unchanged_forms() -> [String; 4] {
     [
         UNCHANGED_VALUE.to_owned(),
         format!("\\x{}", hex::encode(UNCHANGED_VALUE)),
         format!("'{UNCHANGED_VALUE}'"),
+        UNCHANGED_ARRAY.to_owned(),
     ]
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::language::job::{BytesEncoding, Job, SinkTarget, Taken};
 
 /// What a job without `envelope` does with a tombstone.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TombstoneEffect {
     /// What the job file says, or the sink has no key that could be deleted.
     AsWritten,
@@ -30,12 +30,24 @@ impl Job {
         }
 
         let Some(lineage) = self.trace_changes() else { return TombstoneEffect::Lost };
+        let is_from = |part: Taken| move |index: &usize| topic.taken[*index] == part;
+        // In a log of messages, a tombstone is a row of its own.
+        if lineage.key.iter().any(is_from(Taken::Offset)) && self.aggregate.is_none() {
+            return TombstoneEffect::AsWritten;
+        }
+
+        // Other messages may share a part of the key, or what is computed from it.
+        let whole_key: BTreeSet<usize> = (0..topic.taken.len()).filter(is_from(Taken::Key)).collect();
         let keeps_key =
-            !lineage.key.is_empty() && lineage.key.iter().all(|index| topic.taken[*index] == Taken::Key);
+            !whole_key.is_empty() && lineage.key == whole_key && whole_key.is_disjoint(&lineage.computed);
+
+        let outputs = self.output_columns();
+        let mut written = outputs.iter().filter_map(|column| lineage.origins.get(&column.name)).flatten();
         // A job that tests the value may mean to turn its nulls into a message.
         let mut tested = lineage.drops.iter().flat_map(|(_, inputs)| inputs).chain(&lineage.computed);
-        let tests_value = tested.any(|index| topic.taken[*index] == Taken::Value);
-        if self.sink.kafka().is_some() && keeps_key && !tests_value && !self.has_keyed_state() {
+        let copies_value = written.any(is_from(Taken::Value)) && !tested.any(is_from(Taken::Value));
+
+        if self.sink.kafka().is_some() && keeps_key && copies_value && !self.has_keyed_state() {
             TombstoneEffect::Forwarded
         } else {
             TombstoneEffect::Lost

@@ -1,6 +1,7 @@
 //! Tests of the keys of Kafka messages: tombstones, which delete them, and binary numbers.
 
 use super::*;
+use crate::language::job::TombstoneEffect;
 
 type KeyAndValue = (Vec<u8>, Option<String>);
 
@@ -57,6 +58,25 @@ async fn a_tombstone_stays_one_or_raises_a_problem_whose_remedy_works() {
 
     let (marked, _) = copy(&broker, "marked", WITH_DELETED).await.unwrap();
     assert_eq!(marked[2].1.as_deref(), Some(r#"{"k":"ann","plan":null,"deleted":true}"#));
+}
+
+#[test]
+fn a_tombstone_deletes_no_key_that_other_messages_share() {
+    for (select, key, expected) in [
+        ("*", "'tenant', 'id'", TombstoneEffect::Forwarded),
+        ("*", "'tenant'", TombstoneEffect::Lost),
+        ("lower(tenant) AS tenant, id, plan", "'tenant', 'id'", TombstoneEffect::Lost),
+        ("tenant, id, place", "'tenant', 'id'", TombstoneEffect::Lost),
+        ("*", "'place'", TombstoneEffect::AsWritten),
+    ] {
+        let topic = "kind = 'kafka'\nbrokers = 'localhost:1'\ntopic = 't'";
+        let text = format!(
+            "name = 'a'\nsql = 'SELECT {select} FROM source'\n[sink]\n{topic}\nkey = [{key}]\n\
+             [source]\n{topic}\nkey_format = 'json'\ncolumns = [{{ name = 'tenant', from = 'key' }}, \
+             {{ name = 'id', from = 'key' }}, {{ name = 'place', from = 'offset' }}, {{ name = 'plan' }}]"
+        );
+        assert_eq!(Job::from_toml_str(&text).unwrap().find_tombstone_effect(), expected, "{select} by {key}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

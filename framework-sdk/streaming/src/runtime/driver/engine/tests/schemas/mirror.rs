@@ -377,6 +377,99 @@ async fn row_security_that_would_hide_a_deletion_stops_a_mirror_until_its_remedy
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn row_security_behind_a_view_is_that_of_the_role_that_the_view_acts_as() {
+    let Some(server) = Postgres::start().await else { return };
+    let roles = "CREATE ROLE writer LOGIN; CREATE ROLE viewer; GRANT CREATE ON SCHEMA public TO writer; \
+                 CREATE TABLE only_read (id int); ALTER TABLE only_read ENABLE ROW LEVEL SECURITY; \
+                 GRANT SELECT ON only_read TO PUBLIC";
+    Postgres::query(&server.url(), roles).await;
+
+    for (name, change, role) in
+        [("owned", "OWNER TO viewer", "viewer"), ("invoked", "SET (security_invoker = on)", "writer")]
+    {
+        let mirror = Mirror::start(&server, name, "v text").await;
+        let setup = format!(
+            "INSERT INTO @ VALUES (2, 'b'); ALTER TABLE @ ENABLE ROW LEVEL SECURITY; \
+             CREATE POLICY reads ON @ FOR SELECT USING (true); CREATE POLICY updates ON @ FOR UPDATE USING (true); \
+             CREATE POLICY inserts ON @ FOR INSERT WITH CHECK (true); \
+             CREATE VIEW @_inner AS SELECT * FROM @ WHERE id NOT IN (TABLE only_read); ALTER VIEW @_inner {change}; \
+             CREATE VIEW @_outer AS TABLE @_inner; GRANT ALL ON @, @_inner, @_outer TO writer, viewer"
+        );
+        mirror.query(&setup.replace('@', name)).await;
+        mirror.fixture.produce([update(0, 1, 1, "a"), send(0, 2, &create_event("d", 2, &Value::Null))]).await;
+
+        let edits = [
+            ("sink.url", mirror.url.replace("user=tepui", "user=writer").into()),
+            ("sink.table", format!("{name}_outer").into()),
+        ];
+        assert_has(&mirror.run(&edits).await.unwrap_err(), &format!("from {name}; give the role {role} "));
+        mirror.query(&format!("CREATE POLICY deletes ON {name} FOR DELETE TO {role} USING (true)")).await;
+        mirror.run(&edits).await.unwrap();
+        assert_eq!(mirror.read_table().await, "1,a", "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_array_keeps_its_unchanged_value() {
+    let Some(server) = Postgres::start().await else { return };
+    let same = || vec!["__debezium_unavailable_value"];
+    let edits = [declare("type = 'json'")];
+
+    // A truncate takes the batch through a temporary table.
+    for (name, columns, truncates) in [("ints", "v int[]", false), ("texts", "v varchar(1)[]", true)] {
+        let mirror = Mirror::start(&server, name, columns).await;
+        mirror.fixture.produce([update(0, 2, 1, vec![1, 2])]).await;
+        mirror.run_until(&edits, "1,{1,2}").await;
+
+        let truncate = truncates.then(|| send(1, 0, &create_event("t", 1, &Value::Null)));
+        let changes = [update(0, 3, 1, same()), update(0, 4, 2, vec![3]), update(0, 5, 2, same())];
+        mirror.fixture.produce(truncate.into_iter().chain(changes)).await;
+        mirror.run(&edits).await.unwrap();
+        assert_eq!(mirror.read_table().await, "1,{1,2} 2,{3}", "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_job_follows_the_zone_that_another_records_for_the_emptied_table() {
+    let Some(server) = Postgres::start().await else { return };
+    let mirror = Mirror::start(&server, "t", "v timestamp").await;
+    let create_job = |name: &str, zone: &str, is_finite: bool| {
+        let job = mirror.fixture.job(&format!(
+            "zone = '{zone}'\nsource.columns = [{{ name = 'id', type = 'int' }}, {{ name = 'v', type = 'time' }}]\n\
+             sink.kind = 'postgres'\nsink.url = '{}'\nsink.table = 't'\nsink.key = ['id']",
+            mirror.url
+        ));
+        let state = mirror.fixture.dir.path().join(name).display().to_string();
+        let edits =
+            [("name", name.into()), ("source.finite", is_finite.into()), ("checkpoint.path", state.into())];
+        Job::from_toml_str(&edit(job.as_toml(), &edits).unwrap()).unwrap()
+    };
+    let run = async |job: Job| {
+        let register = MemoryRegister::default();
+        let generation = register.next_generation();
+        Box::pin(run_generation(&job, &register, generation, NoProbe, Disk::VOLATILE)).await.unwrap();
+    };
+    let add_row = async |id: i32| {
+        let record = Record::new("in", json!({ "id": id, "v": "2024-03-01T12:00:00Z" }).to_string());
+        mirror.fixture.produce([record]).await;
+        let select = format!("SELECT v::time FROM t WHERE id = {id}");
+        let read_row = || async { Some(mirror.query(&select).await).filter(|row| !row.is_empty()) };
+        eventually("the row", read_row).await.unwrap()
+    };
+
+    let steps = async {
+        assert_eq!(add_row(1).await, "13:00:00");
+        mirror.query("TRUNCATE t").await;
+        Box::pin(run(create_job("tokyo", "Asia/Tokyo", true))).await;
+        assert_eq!(add_row(2).await, "21:00:00");
+    };
+    tokio::select! {
+        () = Box::pin(run(create_job("berlin", "Europe/Berlin", false))) => panic!("the job has ended"),
+        () = Box::pin(steps) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_follows_its_source_to_a_replica() {
     let Some(server) = Postgres::start().await else { return };
     let change = |partition, operation: &str, id: i32, file: &str, number: u64| {

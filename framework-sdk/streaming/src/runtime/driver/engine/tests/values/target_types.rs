@@ -95,6 +95,38 @@ async fn the_hour_that_repeats_replaces_no_row() {
 
     assert_eq!(run(&url, "log", "log", TIMES, &twice).await.unwrap(), "");
     assert_eq!(query(&url, "SELECT at::time FROM log").await, "02:30:00 | 02:30:00");
+
+    query(&url, "DELETE FROM log; ALTER TABLE log ADD UNIQUE (at); INSERT INTO log VALUES ('2000-01-01')")
+        .await;
+    let in_utc = format!("{}\nsink.key = ['at']", TIMES.replace("Europe/Berlin", "UTC"));
+    let error = run(&url, "joins", "log", &in_utc, &twice).await.unwrap_err();
+    assert!(error.contains("repeat keys when the clocks go back"), "{error}");
+
+    // These clocks last went back in 2019.
+    query(&url, "TRUNCATE keyed").await;
+    let twice = at(&["2019-02-17T01:30:00Z", "2019-02-17T02:30:00Z"]);
+    run(&url, "past", "keyed", &in_utc.replace("UTC", "America/Sao_Paulo"), &twice).await.unwrap();
+    assert_eq!(query(&url, "SELECT count(*) FROM keyed").await, "2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_with_few_privileges_writes_utc_or_follows_the_record() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let as_writer = url.replace("user=tepui", "user=writer");
+    let noon = at(&["2024-03-01 12:00:00"]);
+    query(&url, "CREATE TABLE utc (at timestamp); CREATE TABLE berlin (at timestamp)").await;
+    run(&url, "owner", "berlin", TIMES, &noon).await.unwrap();
+    let setup = "CREATE ROLE writer LOGIN; GRANT SELECT, INSERT ON utc, berlin TO writer; \
+                 GRANT SELECT, INSERT, UPDATE ON tepui_stream_commit TO writer";
+    query(&url, setup).await;
+
+    assert_eq!(run(&as_writer, "follows", "berlin", TIMES, &noon).await.unwrap(), "");
+    assert_eq!(query(&url, "SELECT at::time FROM berlin").await, "12:00:00 | 12:00:00");
+
+    let note = run(&as_writer, "unrecorded", "utc", TIMES, &noon).await.unwrap();
+    assert!(note.contains("in UTC, not in Europe/Berlin"), "{note}");
+    assert_eq!(query(&url, "SELECT at::time FROM utc").await, "11:00:00");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
