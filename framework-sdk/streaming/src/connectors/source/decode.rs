@@ -262,7 +262,7 @@ impl<'a> FieldParser<'a> {
     #[cold]
     fn describe_invalid(&self, index: usize, text: &str, separators: Separators) -> Box<DecodeError> {
         let Column { name, kind } = self.columns()[index].clone();
-        let hint = hint::suggest_null(text).or_else(|| match kind {
+        let hint = hint::suggest_null(text, &self.source.null_values).or_else(|| match kind {
             scaled_decimal!()
                 if kind.parse(text).is_some_and(|value| !self.fits_precision(index, &value)) =>
             {

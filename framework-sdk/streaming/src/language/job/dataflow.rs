@@ -130,6 +130,16 @@ impl Job {
         computed.into_iter().map(|(name, _)| name).collect()
     }
 
+    /// Returns the source column whose array can be divided among several records without a change in the result.
+    pub(crate) fn find_unnested_column(&self) -> Option<String> {
+        let Operator::Unnest(unnest) = self.operators.first()? else { return None };
+        let Term::Column(index) = unnest.array else { return None };
+        let name = &self.source.columns.get(index)?.name;
+
+        let is_dropped = unnest.output.name == *name || !self.is_read_after(0, name);
+        (is_dropped && unnest.position.is_none() && !unnest.keep_empty).then(|| name.clone())
+    }
+
     /// Returns whether anything after the operator at `index` may read the column `name`.
     pub(crate) fn is_read_after(&self, index: usize, name: &str) -> bool {
         let mut columns = self.source.columns.clone();

@@ -274,7 +274,8 @@ impl InputSample {
         {
             if own.dialect.encoding != dir.dialect.encoding && self.reported.insert(FileMismatch::Encoding) {
                 self.warn(format!(
-                    "{name} is not UTF-8, unlike the sampled files; convert it, or set `encoding`"
+                    "{name} is not UTF-8, unlike the sampled files; convert it, or set `encoding` if no other file \
+                     is UTF-8"
                 ));
             }
 

@@ -10,12 +10,21 @@ use crate::language::value::number::{MAX_NUMBER_BYTES, Separators, split_digits}
 const NULL_MARKERS: [&str; 15] =
     ["", "-", "?", ".", "na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "\\n", "inf", "infinity"];
 
-/// Returns the hint for a value that looks like a null.
-pub(super) fn suggest_null(text: &str) -> Option<String> {
-    let text = text.trim();
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let is_marker = NULL_MARKERS.iter().any(|marker| marker.eq_ignore_ascii_case(unsigned));
-    is_marker.then(|| "to read it as null, add it to `null_values`".to_owned())
+/// Returns the hint for a value that looks like a null. It repeats the `current` null values, since the key replaces
+/// its default.
+pub(super) fn suggest_null(text: &str, current: &[String]) -> Option<String> {
+    let trimmed = text.trim();
+    let unsigned = trimmed.strip_prefix(['-', '+']).unwrap_or(trimmed);
+    if !NULL_MARKERS.iter().any(|marker| marker.eq_ignore_ascii_case(unsigned)) {
+        return None;
+    }
+
+    let values: Vec<&str> = current.iter().map(String::as_str).chain([text]).collect();
+    Some(format!(
+        "to read it as null in every column, also of text, set `null_values` to {}; for this column alone, read it \
+         as text, and convert it with `nullif` and `cast`",
+        serde_json::Value::from(values)
+    ))
 }
 
 /// Returns the hint for an invalid number.

@@ -1,5 +1,7 @@
 //! Reader for one input file: detects its layout, and yields whole records from a known offset of its content.
 
+mod elements;
+
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -10,6 +12,7 @@ use super::objects::object_id;
 use crate::connectors::source::error::SourceError;
 pub(crate) use crate::connectors::source::format::content::open_content;
 use crate::connectors::source::format::content::{ContentReader, READ_BYTES, directory_of};
+use crate::connectors::source::format::document::DocumentPart;
 use crate::connectors::source::format::layout::{QuoteFault, Remainder, skip_line_breaks};
 use crate::connectors::source::format::{AccessPoint, FormatError, Layout, RangeData, bad_record};
 use crate::connectors::source::scan::ScanLimits;
@@ -158,14 +161,7 @@ impl OpenFile {
         }
 
         loop {
-            let layout = Layout::detect(
-                dir,
-                &source.columns,
-                &source.optional_columns,
-                name,
-                &file.buffer,
-                file.remainder(),
-            );
+            let layout = Layout::detect(dir, source, name, &file.buffer, file.remainder());
             file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
             if file.layout.is_some() || file.is_exhausted {
                 break;
@@ -212,8 +208,11 @@ impl OpenFile {
 
     /// Returns whether `offset` is within the text of a line. Moves to the byte before it.
     pub(super) fn splits_line(&mut self, offset: u64) -> Result<bool, SourceError> {
-        let Some(before) = offset.checked_sub(1) else { return Ok(false) };
-        self.seek_to(before)?;
+        if offset == 0 || self.document().is_some() {
+            return Ok(false);
+        }
+
+        self.seek_to(offset - 1)?;
         let around = self.peek(2)?;
         Ok(around.len() == 2 && !around.iter().any(|byte| matches!(byte, b'\r' | b'\n')))
     }
@@ -295,6 +294,9 @@ impl OpenFile {
         };
         let start = offset.max(layout.start);
         self.seek_to(start)?;
+        if let Some(document) = &layout.document {
+            return self.read_elements(document, limits);
+        }
 
         let mut is_reserved = false;
         let mut ends = Vec::new();
@@ -365,6 +367,12 @@ impl OpenFile {
 
     /// Explains why lines remain unread after [`Self::read_records`] has reached the end of a growing file.
     pub(crate) fn explain_wait(&self) -> Option<String> {
+        if let Some(document) = self.document() {
+            let next = document.frame(&self.source, &self.buffer, self.remainder());
+            return matches!(next, Ok(DocumentPart::Incomplete))
+                .then(|| format!("the JSON document {} is not complete yet", self.name));
+        }
+
         let first = skip_line_breaks(&self.buffer, 0);
         let rest = &self.buffer[first..];
         if self.remainder() != Remainder::Unwritten || rest.trim_ascii().is_empty() {

@@ -60,10 +60,9 @@ impl ParquetFile {
         };
 
         let rows = open_parquet(file, Some(source), name).map_err(SourceError::io(name))?;
-        let layout =
-            Layout::detect(dir, &source.columns, &source.optional_columns, name, &[], Remainder::Nothing)
-                .map_err(|error| SourceError::invalid(name, error))?
-                .ok_or_else(|| SourceError::invalid(name, "it is not a Parquet file"))?;
+        let layout = Layout::detect(dir, source, name, &[], Remainder::Nothing)
+            .map_err(|error| SourceError::invalid(name, error))?
+            .ok_or_else(|| SourceError::invalid(name, "it is not a Parquet file"))?;
         Ok(Self { rows, layout: Arc::new(layout), name: name.to_owned(), opened })
     }
 

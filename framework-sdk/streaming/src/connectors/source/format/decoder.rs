@@ -8,6 +8,7 @@ use std::sync::Arc;
 use encoding_rs::UTF_8;
 use regex::CaptureLocations;
 
+use super::document::{JsonDocument, find_element_start, find_record_end};
 use super::drift::DriftDetector;
 use super::error::FormatError;
 use super::json::JsonDecoder;
@@ -166,6 +167,24 @@ impl<'a> RecordDecoder<'a> {
         }
         drift.finish(findings);
         Ok(())
+    }
+
+    fn next_element(&mut self, document: &JsonDocument) -> Option<FileRecord<'a>> {
+        let range = self.range;
+        let rest = range.data.get(self.at..).filter(|rest| !rest.is_empty())?;
+        let record = &rest[..find_record_end(rest).unwrap_or(rest.len())];
+        let start = find_element_start(record);
+        let text = record[start..].trim_ascii_end();
+        let offset = range.start + (self.at + start) as u64;
+        self.at += record.len();
+
+        let object = document.wrap(text);
+        let decoded = if self.layout.encoding == UTF_8 {
+            self.decode(&object, None, None, offset)
+        } else {
+            self.transcode(&object, offset)
+        };
+        Some(FileRecord { offset, text, decoded })
     }
 
     fn transcode(&mut self, record: &[u8], offset: u64) -> Decoded {
@@ -468,6 +487,10 @@ impl<'a> Iterator for RecordDecoder<'a> {
 
     fn next(&mut self) -> Option<FileRecord<'a>> {
         let layout = self.layout;
+        if let Some(document) = &layout.document {
+            return self.next_element(document);
+        }
+
         let range = self.range;
         let start = skip_line_breaks(&range.data, self.at);
         let rest = range.data.get(start..).filter(|rest| !rest.is_empty())?;

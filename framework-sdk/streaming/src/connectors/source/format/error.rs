@@ -11,6 +11,11 @@ use crate::language::job::Source;
 
 /// Maximum number of characters of the input that an error quotes.
 const MAX_EXCERPT_CHARS: usize = 200;
+const UNNEST_HINT: &str = "to read an array in it, declare that as a `json` column, unnest it in the job's first step \
+                           without `position` or `keep_empty`, and use the column for nothing else";
+/// The key cannot tell files apart, and nearly any bytes are valid in an encoding of single bytes.
+const ENCODING_HINT: &str = "if no input file is UTF-8, set `encoding`, such as \"windows-1252\" or \"utf-16le\"; \
+                             otherwise keep such records as dead letters, and add them again in UTF-8";
 
 /// An error in the syntax or structure of a file.
 #[derive(Debug, thiserror::Error)]
@@ -41,13 +46,9 @@ pub(crate) enum FormatError {
     UnclosedQuote,
     #[error("the message has a stray or unclosed quote; a quote within a quoted field must be doubled")]
     MessageQuote,
-    #[error(
-        "column `{column}` is not {encoding}; set `encoding` to that of the file, such as \"windows-1252\""
-    )]
+    #[error("column `{column}` is not {encoding}; {ENCODING_HINT}")]
     ColumnEncoding { column: String, encoding: &'static str },
-    #[error(
-        "the text is not {0}; set `encoding` to that of the file, such as \"windows-1252\" or \"utf-16le\""
-    )]
+    #[error("the text is not {0}; {ENCODING_HINT}")]
     Encoding(&'static str),
     #[error("the content is {0}")]
     OtherContent(&'static str),
@@ -69,7 +70,8 @@ pub(crate) enum FormatError {
     )]
     LostSpelling { column: String, text: String, value: String },
     #[error(
-        "the header is in line {}, but the lines above it look like records; set `skip_lines = {lines}` to ignore them",
+        "the header is in line {}, but the lines above it look like records; if they are, move it to the top; \
+         if every file begins with such lines, set `skip_lines = {lines}` to ignore them",
         .lines + 1
     )]
     RecordsAboveHeader { lines: u64 },
@@ -88,6 +90,38 @@ pub(crate) enum FormatError {
     TotalRow,
     #[error("the row is a total, and the rows above it include subtotals; remove both with a `filter`")]
     Subtotals,
+    #[error(
+        "the content is pretty-printed JSON, but JSON Lines has one object on each line; convert it with `jq -c .`, \
+         or {UNNEST_HINT}"
+    )]
+    PrettyJson,
+    #[error("the JSON object is too large for one record; {UNNEST_HINT}")]
+    LargeJson,
+    #[error(
+        "no array `{0}` begins in the first MiB of the JSON document; correct the file or the column's name"
+    )]
+    NoArray(String),
+    #[error(
+        "the JSON document has no member `{0}` before its array, which is read element by element; move the member \
+         there, or remove the column"
+    )]
+    MemberAfterArray(String),
+    #[error(
+        "the JSON document is truncated, or a quote or bracket is not closed; replace it with a complete copy"
+    )]
+    TruncatedDocument,
+    #[error(
+        "the JSON document is invalid from here on, so its records cannot be told apart; correct the file"
+    )]
+    InvalidDocument,
+    #[error("more text follows the end of the JSON document; move that text to a file of its own")]
+    SecondDocument,
+    #[error(
+        "more than 1 MiB of the JSON document follows its array; remove the members that the job does not read"
+    )]
+    LongTrailer,
+    #[error("the JSON document repeats the member of a column after its array; remove the second one")]
+    RepeatedMember,
     #[error("the line is not one JSON object: {0}")]
     NotJsonLine(String),
     #[error(

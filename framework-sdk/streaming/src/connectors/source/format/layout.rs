@@ -1,17 +1,17 @@
 //! File layout: where the records of one file start, how they are delimited, and where each declared column is.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use encoding_rs::{Encoding, UTF_8};
 
 use super::byte_mask::{MASK_BYTES, mark_bytes};
+use super::document::{self, DocumentKind, JsonDocument};
 use super::error::FormatError;
 use super::header;
 use super::name::partition_values;
 use super::tokenizer::{BOM, CsvSyntax, RecordFrame, strip_bom};
 pub(crate) use super::tokenizer::{FieldSpan, QuoteFault, skip_line_breaks};
-use crate::language::job::{Dialect, Directory, FileFormat, LinePattern};
+use crate::language::job::{Dialect, Directory, FileFormat, LinePattern, Source};
 use crate::language::value::Column;
 
 /// The column that holds a whole line of the `lines` format.
@@ -56,6 +56,8 @@ pub(crate) struct Layout {
     /// One for each declared column.
     pub(super) origins: Vec<ColumnOrigin>,
     pub(super) pattern: Option<LinePattern>,
+    /// Set if the records are the elements of an array, and not lines.
+    pub(crate) document: Option<JsonDocument>,
 }
 
 impl Layout {
@@ -71,6 +73,7 @@ impl Layout {
             width,
             origins: (0..width).map(ColumnOrigin::Field).collect(),
             pattern: None,
+            document: None,
         }
     }
 
@@ -108,15 +111,15 @@ impl Layout {
     /// empty. Once a prefix of a file yields a layout, every longer one yields the same.
     pub(crate) fn detect(
         dir: &Directory,
-        columns: &[Column],
-        optional: &BTreeSet<String>,
+        source: &Source,
         name: &str,
         head: &[u8],
         remainder: Remainder,
     ) -> Result<Option<Self>, FormatError> {
+        let columns = &source.columns;
         let mut layout = Self::from_settings(dir, columns, name, head);
         for (column, origin) in columns.iter().zip(&mut layout.origins) {
-            if *origin == ColumnOrigin::Line && optional.contains(&column.name) {
+            if *origin == ColumnOrigin::Line && source.optional_columns.contains(&column.name) {
                 *origin = ColumnOrigin::Absent;
             }
         }
@@ -132,10 +135,12 @@ impl Layout {
             return header::detect(layout, columns, name, lines);
         }
 
-        if layout.format == FileFormat::JsonLines {
-            reject_json_document(&head[lines.offset..])?;
-        } else {
+        if layout.format != FileFormat::JsonLines {
             layout.bind_groups(columns)?;
+        } else if let Some(kind) =
+            DocumentKind::detect(&head[lines.offset..], source.members.unnested.is_some())
+        {
+            return document::complete_layout(layout, kind, source, head, remainder);
         }
         Ok(lines.any(|line| !line.text.trim_ascii().is_empty()).then_some(layout))
     }
@@ -248,20 +253,6 @@ pub(super) fn reject_binary(head: &[u8]) -> Result<(), FormatError> {
         }
         [0, 1..=255, 0, 1..=255, 0, 1..=255, ..] => {
             "UTF-16 without a byte order mark; set `encoding = \"utf-16be\"`"
-        }
-        _ => return Ok(()),
-    }))
-}
-
-/// Rejects JSON that is not line-delimited, of which `on_bad_record` would skip every line.
-pub(super) fn reject_json_document(head: &[u8]) -> Result<(), FormatError> {
-    let mut tokens = strip_bom(head).trim_ascii_start().iter().filter(|byte| !matches!(byte, b' ' | b'\t'));
-    Err(FormatError::OtherContent(match (tokens.next(), tokens.next()) {
-        (Some(b'['), Some(b'{' | b'\r' | b'\n')) => {
-            "a JSON array, but JSON Lines has one object on each line; convert it with `jq -c '.[]'`"
-        }
-        (Some(b'{'), Some(b'\r' | b'\n')) => {
-            "pretty-printed JSON, but JSON Lines has one object on each line; convert it with `jq -c .`"
         }
         _ => return Ok(()),
     }))

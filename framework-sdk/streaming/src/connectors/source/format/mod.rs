@@ -14,6 +14,7 @@
 //! json.rs       JSON objects, also of Kafka and receivers
 //! json_shape.rs reads objects that are spelled like an earlier one
 //! json_syntax.rs skips JSON values
+//! document.rs   JSON documents, whose records are the elements of an array
 //! members.rs    JSON members that a record lacks
 //! non_finite.rs the bare NaN and Infinity in JSON
 //! decoder.rs    records → rows
@@ -27,6 +28,7 @@
 mod byte_mask;
 pub(super) mod content;
 mod decoder;
+pub(super) mod document;
 pub(crate) mod drift;
 mod error;
 mod gzip;

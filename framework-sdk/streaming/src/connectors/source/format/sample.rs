@@ -9,7 +9,8 @@ use serde_json::value::RawValue;
 
 use super::content::ContentReader;
 use super::decoder::{Decoded, RecordDecoder};
-use super::error::bad_record;
+use super::document::{DocumentKind, find_record_end};
+use super::error::{FormatError, bad_record};
 use super::header::{self, HeaderCandidate};
 use super::json::{JsonDecoder, MAX_DEPTH};
 use super::layout::{self, HeadLines, LINE_COLUMN, Layout, Remainder};
@@ -105,12 +106,12 @@ pub(crate) fn sniff(dir: &Directory, name: &str, options: SniffOptions) -> Resul
             sample.names.push(LINE_COLUMN.to_owned());
             sample.rows.extend(lines.map(|line| vec![Some(line.to_owned())]));
         }
-        FileFormat::JsonLines | FileFormat::Parquet => {
-            layout::reject_json_document(body).map_err(invalid)?;
-            for line in lines {
-                sample.add_object(line, flatten);
-            }
-        }
+        FileFormat::JsonLines | FileFormat::Parquet => match DocumentKind::detect(body, false) {
+            Some(DocumentKind::Array) => sample.add_elements(text.trim_start(), limit, flatten),
+            Some(DocumentKind::PrettyObject) => return Err(invalid(FormatError::PrettyJson)),
+            Some(DocumentKind::LargeObject) => return Err(invalid(FormatError::LargeJson)),
+            None => lines.for_each(|line| sample.add_object(line, flatten)),
+        },
     }
 
     for row in &mut sample.rows {
@@ -180,6 +181,19 @@ impl RawSample {
             } else if !row.iter().zip(&self.names).all(|(field, name)| field.eq_ignore_ascii_case(name)) {
                 self.rows.push(row.into_iter().map(Some).collect());
             }
+        }
+    }
+
+    /// Adds the first `limit` elements of a JSON array, which may be incomplete.
+    fn add_elements(&mut self, mut array: &str, limit: usize, flatten: bool) {
+        while self.rows.len() < limit
+            && !array.starts_with(']')
+            && let Some(end) = find_record_end(array.as_bytes())
+        {
+            if !array[1..end].trim().is_empty() {
+                self.add_object(&array[1..end], flatten);
+            }
+            array = &array[end..];
         }
     }
 

@@ -249,7 +249,6 @@ fn an_ambiguous_file_is_rejected_with_the_remedy() {
         ("a.csv", "", "shop,amount\na,1\namount,shop\n2,3\n", "another order"),
         ("a.csv", "header = false", "a;1,5\n", "set `delimiter`"),
         ("a.csv", "", "PK\u{3}\u{4}", "spreadsheet"),
-        ("a.json", "", "[{\"shop\":\"a\"}]", "a JSON array"),
         ("a.json", "", "{\n \"shop\": \"a\"\n}\n", "pretty-printed"),
         ("a.log", "pattern = '(?<shop>.)'", "a\n", "(?<amount>"),
     ] {
@@ -268,7 +267,10 @@ fn encodings_come_from_the_byte_order_mark_or_the_job() {
     // The second byte of this character is `|`.
     assert_eq!(read("a.csv", "encoding = 'shift_jis'", b"shop|amount\n\x83\x7c|1\n"), "ポ|1");
     assert_eq!(read("a.csv", "", b"shop,amount,x\na,1,\xff\n"), "a|1");
-    assert_mentions(&read("a.csv", "", &latin), &["BAD column `shop` is not UTF-8; set `encoding`"]);
+    assert_mentions(
+        &read("a.csv", "", &latin),
+        &["BAD column `shop` is not UTF-8; if no input file is UTF-8, set `encoding`"],
+    );
     assert_mentions(&read("a.csv", "", &little[2..]), &["FATAL", "utf-16le"]);
     assert_mentions(&read("a.csv", "", &little[..little.len() - 1]), &["nörth|1 / BAD"]);
 }

@@ -38,6 +38,8 @@ pub struct MemberRules {
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
     /// Names in the input that are known, and not read.
     pub(crate) ignored: BTreeSet<String>,
+    /// The column that the job only unnests, so that a JSON document can be read one element at a time.
+    pub(crate) unnested: Option<String>,
 }
 
 /// What happens if a JSON record lacks the member of a column that is not optional.
@@ -58,7 +60,7 @@ impl MemberRules {
         if matches!(input, Input::Files(_) | Input::Kafka(_)) {
             ignored.extend(section.texts("ignored_columns").into_iter().flatten());
         }
-        Self { missing, aliases: BTreeMap::new(), ignored }
+        Self { missing, aliases: BTreeMap::new(), ignored, unnested: None }
     }
 
     /// Reads the keys of the entry of `columns` with this name.

@@ -3,6 +3,9 @@
 //! The property test generates a table, writes it in random dialects, and runs a job over it with random batch sizes
 //! and driver kills. The output must be the table.
 
+mod advice;
+mod documents;
+
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
