@@ -10,6 +10,11 @@ use crate::runtime::environment::{self, ResetRequest};
 use crate::storage::register::RegisterSummary;
 use crate::tools::queries::read_register;
 
+/// The only way to correct a row that a sink replaces by its key.
+const RECOMPUTE_HINT: &str = "do not send late records again, since a row of those alone would replace the full one; \
+                              to correct rows, run a finite job over all their input, under another `name` and \
+                              without `watermark_delay`";
+
 /// A reset that has been checked against the job's position.
 #[derive(Clone, Debug)]
 pub struct WatermarkReset {
@@ -22,7 +27,8 @@ impl WatermarkReset {
     /// Prepares the reset of a submitted job. `to` is in RFC 3339. Without it, the next records set the watermark.
     ///
     /// # Errors
-    /// If the job has finished or has no watermark after `to`, or no leading master responds.
+    /// If the job has finished or has no watermark after `to`, if `to` is needed to protect the rows of a sink with a
+    /// key, or if no leading master responds.
     pub async fn prepare(client: &Client, job: &Job, to: Option<&str>) -> anyhow::Result<Self> {
         Self::new(job, &read_register(client, &job.name).await?, to)
     }
@@ -42,6 +48,13 @@ impl WatermarkReset {
         anyhow::ensure!(
             to_ms < Some(from_ms),
             "the watermark of {name} is {}; choose an earlier time",
+            format_rfc3339_ms(from_ms)
+        );
+        anyhow::ensure!(
+            to_ms.is_some() || !replaces_closed_rows(job),
+            "the sink of {name} has a `key`, so a window or total that opens again would replace its row. To undo \
+             wrong event times, add --to with the time up to which the written rows are right; the watermark is {}. \
+             In any case, {RECOMPUTE_HINT}",
             format_rfc3339_ms(from_ms)
         );
 
@@ -80,9 +93,13 @@ impl WatermarkReset {
         effects.push(
             "records that were late are not read again; those that were kept are dead letters".to_owned(),
         );
-        effects.push(
-            "to count them, pause the producers, reset, and send them before any newer record".to_owned(),
-        );
+        let repair = if replaces_closed_rows(job) {
+            RECOMPUTE_HINT
+        } else {
+            "to count them in further rows, pause the producers, reset, and send those with the reason `late:`, \
+             oldest first and before any newer record"
+        };
+        effects.push(repair.to_owned());
         effects
     }
 
@@ -100,6 +117,13 @@ impl WatermarkReset {
         let register: RegisterSummary = read_register(client, &self.job.name).await?;
         Ok(register.watermark_reset.as_ref() == Some(&self.request.id))
     }
+}
+
+/// Returns whether a group that the watermark has closed would replace its row in the sink if it were written again.
+fn replaces_closed_rows(job: &Job) -> bool {
+    let window = job.aggregate.as_ref().map(|aggregate| aggregate.window);
+    let closes_groups = !matches!(window, None | Some(Window::Running { expire_after_ms: None }));
+    closes_groups && !job.sink.spec().key().is_empty()
 }
 
 /// Keeps a request that a driver has accepted. It has no further effect, but an unchanged job would differ without it.

@@ -72,16 +72,8 @@ struct RunReport<'a> {
 pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let job = WorkloadFile::read(&args.job, output::notices())?.parse_stream()?.for_local_run();
     let name = &job.name;
-    if (args.fresh || args.clean) && job.source.deletes_input() {
-        anyhow::bail!(
-            "{name} deletes its input, so its output may be the only copy; to delete that too, turn \
-             `source.cleanup` off and run with --clean"
-        );
-    }
-    if (args.fresh || args.clean) && LocalRun::delete(&job)? {
-        print_status(&format!("deleted the previous run of {name}"));
-    } else if args.clean {
-        print_status(&format!("{name} has no local run to delete"));
+    if args.fresh || args.clean {
+        Box::pin(delete_previous_run(&job, &args)).await?;
     }
     if args.clean {
         return Ok(ExitCode::SUCCESS);
@@ -93,6 +85,7 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let change = ChangePlan::against_local_run(&job).ok().flatten();
     let run = match (LocalRun::open(&job, if prints_rows { 0 } else { args.preview.into() }), &change) {
         (Err(LocalRunError::JobChanged), Some(change)) => {
+            print_restart_note(&job);
             anyhow::bail!(
                 "the job differs from its last run in {}",
                 escape_controls(&change.describe_refusal())
@@ -165,7 +158,8 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let elapsed = format_duration_ms(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
     if before.finished {
         print_summary(&job, "had already finished", &status);
-        print_status("nothing was read; use --fresh to delete the output and run it again");
+        let advice = advise_on_restart(&job, "use --fresh to delete the output and run it again");
+        print_status(&format!("nothing was read; {advice}"));
     } else if finished {
         print_summary(&job, &format!("finished in {elapsed}"), &status);
     } else {
@@ -174,6 +168,37 @@ pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     }
     printed?;
     Ok(if finished { ExitCode::SUCCESS } else { ExitCode::from(INTERRUPTED) })
+}
+
+async fn delete_previous_run(job: &Job, args: &RunArgs) -> anyhow::Result<()> {
+    let name = &job.name;
+    anyhow::ensure!(
+        !job.source.deletes_input(),
+        "{name} deletes its input, so its output may be the only copy; to delete that too, turn `source.cleanup` off \
+         and run with --clean"
+    );
+
+    let had_run = if args.fresh { LocalRun::start_over(job).await? } else { LocalRun::delete(job)? };
+    if had_run {
+        print_status(&format!("deleted the previous run of {name}"));
+    } else if args.clean {
+        print_status(&format!("{name} has no local run to delete"));
+    }
+    if had_run && args.clean {
+        print_restart_note(job);
+    }
+    Ok(())
+}
+
+/// Returns the `usual` advice, unless the job takes more than --fresh to run again.
+fn advise_on_restart(job: &Job, usual: &str) -> String {
+    LocalRun::explain_restart(job).map_or_else(|| usual.to_owned(), |advice| escape_controls(&advice))
+}
+
+fn print_restart_note(job: &Job) {
+    if let Some(note) = LocalRun::explain_restart(job) {
+        print_status(&format!("note: {}", escape_controls(&note)));
+    }
 }
 
 /// Completes when standard output is a pipe that has lost its reader.
@@ -189,7 +214,8 @@ async fn wait_for_closed_stdout() {
 fn explain_failure(error: LocalRunError, job: &Job, status: &StreamStatus) -> anyhow::Error {
     if status.committed.batch > 0 {
         print_summary(job, "failed", status);
-        print_status("the next run resumes from there; use --fresh to start over");
+        let advice = advise_on_restart(job, "use --fresh to start over");
+        print_status(&format!("the next run resumes from there; {advice}"));
     }
 
     let message = match error {

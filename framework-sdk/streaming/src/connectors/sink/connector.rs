@@ -49,6 +49,11 @@ pub(crate) trait Publisher: Send + Sync {
         Ok(())
     }
 
+    /// With `CommitMarker`: returns whether the target has a marker for the name `job`, and so refuses any other run.
+    async fn has_marker(&mut self, _job: &str) -> Result<bool, PublishError> {
+        Ok(false)
+    }
+
     /// Prepares the target for the job's columns that are not among the given, old ones.
     async fn add_columns(&mut self, _: &[Column]) -> Result<(), PublishError> {
         Ok(())

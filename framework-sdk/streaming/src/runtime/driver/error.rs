@@ -34,7 +34,8 @@ pub enum EngineError {
     OtherOwner(String),
     #[error(
         "{} contains files from batches unknown to these masters; a new job needs its own \
-         `sink.path` and `checkpoint.path`, so choose other paths or empty these",
+         `sink.path` and `checkpoint.path`, so choose other paths or empty these if their files are no longer \
+         needed",
         .0.display()
     )]
     Used(PathBuf),

@@ -6,6 +6,11 @@ use crate::language::job::JobError;
 use crate::runtime::driver::EngineError;
 use crate::storage::FileFault;
 
+/// How to start over with a sink that has a commit marker.
+pub(super) const RENAME_HINT: &str = "the sink keeps the job's rows, and refuses a new run under its name; to start \
+                                      over, choose another `name`, and another `checkpoint.path` if the job has one, \
+                                      and first remove the rows that would be repeated";
+
 /// Why a local run cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -33,6 +38,12 @@ pub enum LocalRunError {
         .0.display()
     )]
     OutputMissing(PathBuf),
+    #[error("{0}; to start over without it, use --clean first")]
+    InputRemoved(String),
+    #[error("nothing was deleted: {RENAME_HINT}")]
+    KnownToSink,
+    #[error("nothing was deleted, because the sink's commit marker cannot be read: {0}")]
+    MarkerUnreadable(String),
     #[error(transparent)]
     Job(#[from] JobError),
     #[error(transparent)]

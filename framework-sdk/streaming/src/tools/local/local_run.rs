@@ -10,13 +10,15 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::LocalSlots;
-use super::error::LocalRunError;
+use super::error::{LocalRunError, RENAME_HINT};
 use super::file_register::FileRegister;
 use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir, read_local_register};
 use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::files::rolling::read_first_rows;
-use crate::language::job::{Job, SinkCapability};
+use crate::connectors::sink::{PublishError, open_publisher};
+use crate::connectors::source::files::explain_removed_input;
+use crate::language::job::{Job, SinkCapability, SinkTarget};
 use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
@@ -104,6 +106,44 @@ impl LocalRun {
     pub fn delete(job: &Job) -> Result<bool, LocalRunError> {
         let job = &job.for_local_run();
         lock_dir(job)?.delete_run(job)
+    }
+
+    /// Like [`Self::delete`], for a job that is to run again.
+    ///
+    /// # Errors
+    /// Also if a new run could not replace what is deleted: the job has removed input, or its sink would refuse it.
+    pub async fn start_over(job: &Job) -> Result<bool, LocalRunError> {
+        let job = &job.for_local_run();
+        let dir = lock_dir(job)?;
+        if dir.read_run(job, REGISTER_FILE)?.is_none() {
+            return Ok(false);
+        }
+
+        // A finite job that sends each day's files elsewhere loses nothing.
+        let loses_results = !job.source.finite || has_local_output(job);
+        if loses_results && let Some(explanation) = explain_removed_input(job)? {
+            return Err(LocalRunError::InputRemoved(explanation));
+        }
+
+        let mut publisher = open_publisher(job, &FileSink::new(job, Disk::DURABLE), Disk::DURABLE);
+        match publisher.has_marker(&job.name).await {
+            Ok(false) => dir.delete_run(job),
+            Ok(true) => Err(LocalRunError::KnownToSink),
+            Err(PublishError::Transient(reason)) => Err(LocalRunError::MarkerUnreadable(reason)),
+            Err(PublishError::Permanent(refusal)) => {
+                Err(LocalRunError::MarkerUnreadable(refusal.to_string()))
+            }
+        }
+    }
+
+    /// Returns what it takes to run the job again, if [`Self::start_over`] is not enough.
+    pub fn explain_restart(job: &Job) -> Option<String> {
+        let removed = explain_removed_input(job).ok().flatten();
+        match (removed, job.sink.has(SinkCapability::CommitMarker)) {
+            (Some(removed), true) => Some(format!("{removed}; besides, {RENAME_HINT}")),
+            (None, true) => Some(RENAME_HINT.to_owned()),
+            (removed, false) => removed,
+        }
     }
 
     /// Removes the job's problem of this `kind`. Like a stop, it publishes all committed output and reads no input.
@@ -261,6 +301,11 @@ impl LocalRun {
         *self.lock_preview() = rows;
         Ok(())
     }
+}
+
+/// Returns whether the job's output is deleted with its run.
+fn has_local_output(job: &Job) -> bool {
+    matches!(job.sink.target, SinkTarget::Files | SinkTarget::Table(_))
 }
 
 fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {

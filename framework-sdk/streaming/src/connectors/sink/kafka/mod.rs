@@ -154,6 +154,13 @@ impl Publisher for KafkaPublisher {
         ensure_not_ahead(marked, register)
     }
 
+    async fn has_marker(&mut self, _: &str) -> Result<bool, PublishError> {
+        let kafka = connect(&self.target.cluster, &self.job).await?;
+        let config = TopicConfig::read(&kafka, &self.target.topic).await?;
+        create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
+        Ok(read_marker(&kafka, &self.marker_topic).await?.is_some())
+    }
+
     async fn realign(&mut self, register: &Register, retry: &mut PublishRetry) -> Result<(), SinkError> {
         let mut first_read = None;
         while let Err(error) = Box::pin(self.move_marker(register, &mut first_read)).await {

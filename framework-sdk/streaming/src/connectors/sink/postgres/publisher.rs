@@ -141,6 +141,11 @@ impl Publisher for PostgresPublisher {
         ensure_not_ahead(self.marked_batch, register)
     }
 
+    async fn has_marker(&mut self, job: &str) -> Result<bool, PublishError> {
+        let session = self.take_session().await?;
+        Ok(session.run_transaction(&sql::find_marker(job)).await?.is_some())
+    }
+
     async fn realign(&mut self, register: &Register, retry: &mut PublishRetry) -> Result<(), SinkError> {
         let mut first_read = None;
         while let Err(error) = Box::pin(self.move_marker(register, &mut first_read)).await {

@@ -292,6 +292,10 @@ pub(super) fn advance_marker(register: &Register) -> String {
     )
 }
 
+pub(super) fn find_marker(job: &str) -> String {
+    format!("SELECT run FROM {MARKER_TABLE} WHERE job = {}", literal(job))
+}
+
 pub(super) fn wrap_in_transaction(statements: &str) -> String {
     format!("BEGIN; {SETTINGS}; {statements}; COMMIT")
 }

@@ -46,6 +46,7 @@ mod tables;
 mod tests;
 mod watcher;
 
+pub(crate) use cleanup::explain_removed_input;
 pub(crate) use columns_changed::{convert_index, find_selection_conflict};
 pub(crate) use connector::FileSource;
 pub(crate) use enumerator::FileEnumerator;

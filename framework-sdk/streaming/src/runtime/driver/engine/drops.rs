@@ -196,9 +196,9 @@ fn count_kept_records(batch: &BatchResults<'_>, account: &mut LateAccount) {
 
     let message = format!("there was no room to keep {}", format_count(account.lost, "late record"));
     let purge = if batch.is_local {
-        "empty dead-letters/ in the checkpoint directory".to_owned()
+        "move the files of dead-letters/ out of the checkpoint directory".to_owned()
     } else {
-        format!("run `tepui stream dead-letters {} --purge > late.jsonl`", job.name)
+        format!("run `tepui stream dead-letters {} --purge >> late.jsonl`", job.name)
     };
     let limit = if account.limit(bound) < bound {
         "the masters' bound on the job's checkpoint"

@@ -12,9 +12,9 @@ use tepui_std_ext::fs::{AtomicWrite, ExistingTemp};
 use uuid::Uuid;
 
 use super::WORK_DIR;
-use crate::language::job::Directory;
-use crate::storage::Disk;
+use crate::language::job::{Directory, Job};
 use crate::storage::file_index::FileStamp;
+use crate::storage::{Disk, FileFault};
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CleanupMarker {
@@ -77,6 +77,31 @@ impl CleanupMarker {
         let temp_path = path.with_extension(Uuid::new_v4().to_string());
         AtomicWrite::new(&path).temp_path(temp_path).existing_temp(ExistingTemp::Reject).write(&content)
     }
+}
+
+/// Says how to get back the input that `job` has removed from its source, if it has removed any.
+pub(crate) fn explain_removed_input(job: &Job) -> Result<Option<String>, FileFault> {
+    let Some(dir) = job.source.directory() else { return Ok(None) };
+    let path = CleanupMarker::path(dir);
+    let marker = match CleanupMarker::read(dir) {
+        // Another job's marker need not be readable.
+        Err(_) if dir.cleanup.is_none() => None,
+        marker => marker.map_err(FileFault::io("read", &path))?,
+    };
+    if marker.is_none_or(|marker| marker.job != job.name) {
+        return Ok(None);
+    }
+
+    let archive = match dir.archive_path() {
+        Some(archive) => format!(" from {}/DATE/TIME", archive.join(&job.name).display()),
+        None => String::new(),
+    };
+    Ok(Some(format!(
+        "{} has archived or deleted input, which a new run would lack; to read it again, put the files back{archive} \
+         into `source.path`, and delete {}",
+        job.name,
+        path.display()
+    )))
 }
 
 /// Jobs may share a source if they include different files, so each set of patterns has its own directory.

@@ -24,6 +24,7 @@ mod objects;
 mod writers;
 
 pub(super) use cleaner::SourceCleaner;
+pub(crate) use marker::explain_removed_input;
 
 /// The directory in the source that has the marker, and the files that are being removed.
 pub(super) const WORK_DIR: &str = ".tepui-cleanup";

@@ -353,6 +353,14 @@ async fn damage_sweep_of_dead_letters_in_a_directory_names_the_file() {
         assert!(checksums.len() > 1 && errors.len() == 1, "seed {seed}: {errors:?}");
         assert!(errors[0].contains(damaged.to_str().unwrap()), "seed {seed}: {errors:?}");
 
+        if errors[0].contains("move it away") {
+            fs::rename(job.checkpoint.dead_letter_dir().path.join(&damaged), dir.path().join("moved"))
+                .unwrap();
+        }
+        let names = job.checkpoint.dead_letter_dir().list().unwrap();
+        assert_eq!(names.len(), checksums.len() - 1);
+        assert!(names.iter().all(|name| letters.read(name, &checksums[name]).is_ok()), "seed {seed}");
+
         letters.remove(|_| true).unwrap();
         assert!(letters.list_checksums().unwrap().is_empty());
     }

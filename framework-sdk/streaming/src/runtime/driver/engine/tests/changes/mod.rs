@@ -1,5 +1,6 @@
 //! Tests of changed job files and of stored rules: by resubmission, by savepoint and in a local run.
 
+mod advice;
 mod hazards;
 mod results;
 mod stored_formats;

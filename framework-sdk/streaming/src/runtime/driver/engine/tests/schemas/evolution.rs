@@ -106,6 +106,18 @@ async fn a_default_does_not_hide_a_rename() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_required_since_only_the_lost_field_gets_the_default() {
+    let fixture = Fixture::start().await;
+    produce(&fixture, "AVRO", &[(&avro("R", &["n"]), b"\x0e"), (&avro("R", &[]), b"")]).await;
+    let start = "source.format = 'avro'\nsource.columns = [{ name = 'n', type = 'int', default = 0";
+
+    let error = fixture.run(&format!("{start}, required_since = 1 }}]")).await.unwrap_err();
+    assert_has(&error, "remove the column's `required_since`");
+    fixture.run(&format!("{start} }}]")).await.unwrap();
+    assert_eq!(fixture.read_rows(), [json!({ "n": 7 }), json!({ "n": 0 })]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schema_and_its_references_are_fetched_from_the_context_of_the_subject() {
     let fixture = Fixture::start().await;
     fixture.registry.add(":.eu:R", "AVRO", NUMBER);
