@@ -3,6 +3,7 @@
 use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_std_ext::clock::unix_time_ms;
 
 use crate::language::job::{Job, Window};
 use crate::language::time::{format_rfc3339_ms, parse_rfc3339_ms};
@@ -11,9 +12,8 @@ use crate::storage::register::RegisterSummary;
 use crate::tools::queries::read_register;
 
 /// The only way to correct a row that a sink replaces by its key.
-const RECOMPUTE_HINT: &str = "do not send late records again, since a row of those alone would replace the full one; \
-                              to correct rows, run a finite job over all their input, under another `name` and \
-                              without `watermark_delay`";
+const RECOMPUTE_HINT: &str = "to count late records, run a finite job over all the input of their windows, under \
+                              another `name` and without `watermark_delay`";
 
 /// A reset that has been checked against the job's position.
 #[derive(Clone, Debug)]
@@ -50,11 +50,14 @@ impl WatermarkReset {
             "the watermark of {name} is {}; choose an earlier time",
             format_rfc3339_ms(from_ms)
         );
+
+        // A watermark in the future shows that times were wrong. Otherwise all written rows may be right.
+        let may_be_right = register.totals.output_rows > 0 && from_ms <= unix_time_ms().cast_signed();
         anyhow::ensure!(
-            to_ms.is_some() || !replaces_closed_rows(job),
+            !(to_ms.is_none() && may_be_right && job.replaces_closed_rows()),
             "the sink of {name} has a `key`, so a window or total that opens again would replace its row. To undo \
              wrong event times, add --to with the time up to which the written rows are right; the watermark is {}. \
-             In any case, {RECOMPUTE_HINT}",
+             Otherwise, {RECOMPUTE_HINT}",
             format_rfc3339_ms(from_ms)
         );
 
@@ -93,13 +96,20 @@ impl WatermarkReset {
         effects.push(
             "records that were late are not read again; those that were kept are dead letters".to_owned(),
         );
-        let repair = if replaces_closed_rows(job) {
-            RECOMPUTE_HINT
+        if job.replaces_closed_rows() {
+            effects.push(
+                "past windows stay closed up to the latest late record, so that late records which are sent again \
+                 replace no row"
+                    .to_owned(),
+            );
+            effects.push(RECOMPUTE_HINT.to_owned());
         } else {
-            "to count them in further rows, pause the producers, reset, and send those with the reason `late:`, \
-             oldest first and before any newer record"
-        };
-        effects.push(repair.to_owned());
+            effects.push(
+                "to count them in further rows, pause the producers, reset, and send those with the reason `late:`, \
+                 oldest first and before any newer record"
+                    .to_owned(),
+            );
+        }
         effects
     }
 
@@ -117,13 +127,6 @@ impl WatermarkReset {
         let register: RegisterSummary = read_register(client, &self.job.name).await?;
         Ok(register.watermark_reset.as_ref() == Some(&self.request.id))
     }
-}
-
-/// Returns whether a group that the watermark has closed would replace its row in the sink if it were written again.
-fn replaces_closed_rows(job: &Job) -> bool {
-    let window = job.aggregate.as_ref().map(|aggregate| aggregate.window);
-    let closes_groups = !matches!(window, None | Some(Window::Running { expire_after_ms: None }));
-    closes_groups && !job.sink.spec().key().is_empty()
 }
 
 /// Keeps a request that a driver has accepted. It has no further effect, but an unchanged job would differ without it.

@@ -199,6 +199,33 @@ async fn a_job_moves_out_of_the_cluster_and_back_with_uploaded_savepoints() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repeated_purges_into_one_file_keep_each_dead_letter_once() -> anyhow::Result<()> {
+    let fixture = Fixture::start().await?;
+    let purge = async || {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", r#""$0" stream dead-letters sums --purge >> late.jsonl"#, TEPUI]);
+        shell.current_dir(&fixture.dir).env("TEPUI_MASTERS", fixture.test.cluster.masters().join(","));
+        shell.output().await
+    };
+
+    fixture.run("submit ./cluster.toml").await?;
+    for (number, sums) in [(1, ["1"].as_slice()), (2, ["1", "3"].as_slice())] {
+        fixture.add_input(number, "bad")?;
+        fixture.wait_for_sums(sums).await?;
+        let output = purge().await?;
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    let mut files = Vec::new();
+    for line in fs::read_to_string(fixture.dir.join("late.jsonl"))?.lines() {
+        files.push(serde_json::from_str::<Value>(line)?["file"].take());
+    }
+    assert_eq!(files, ["1.csv", "2.csv"]);
+    assert_eq!(fixture.run("stream dead-letters sums").await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn late_records_do_not_fill_the_store_and_a_reset_repairs_the_watermark() -> anyhow::Result<()> {
     let fixture = Fixture::start().await?;
     let event_time = "event_time = { column = 'n', format = 'unix_s', max_idle = '0s' }";

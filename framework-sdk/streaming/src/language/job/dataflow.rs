@@ -2,7 +2,7 @@
 
 use super::expr::Quotients;
 use super::expr::cast::{CastTarget, Conversion};
-use super::{Correction, Job, Operator, Projection, Rules, Term};
+use super::{Correction, Job, Operator, Projection, Rules, Term, Window};
 use crate::language::value::{Column, DECIMAL_DIGITS, Type};
 
 /// How a `project` computes one column.
@@ -128,6 +128,13 @@ impl Job {
 
         computed.retain(|(_, places)| places.is_none_or(|places| places > DECIMAL_DIGITS.unsigned_abs()));
         computed.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// Returns whether a group that the watermark has closed would replace its row in the sink if it opened again.
+    pub(crate) fn replaces_closed_rows(&self) -> bool {
+        let window = self.aggregate.as_ref().map(|aggregate| aggregate.window);
+        let closes_groups = !matches!(window, None | Some(Window::Running { expire_after_ms: None }));
+        closes_groups && !self.sink.spec().key().is_empty()
     }
 
     /// Returns the source column whose array can be divided among several records without a change in the result.

@@ -87,6 +87,9 @@ pub(crate) struct WatermarkTracker {
     uncounted_by: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) guess: Option<GuessedAdvance>,
+    /// The latest time of a late record, if such a record could replace a row after a reset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) late_ms: Option<i64>,
     seen_at: i64,
     counted_at: i64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -137,6 +140,17 @@ struct Lag {
 }
 
 impl WatermarkTracker {
+    /// Forgets all times but that of the latest late record, which may be sent again after any reset.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { late_ms: self.late_ms, ..Self::default() };
+    }
+
+    /// Updates the latest time of a late record. Times ahead of the clock are wrong, and must not limit a reset.
+    pub(crate) fn note_late_records(&mut self, reports: &[RecentTimes], clock_ms: i64) {
+        let times = reports.iter().filter_map(|report| report.late_ms).chain(self.late_ms);
+        self.late_ms = times.filter(|time_ms| *time_ms <= clock_ms).max();
+    }
+
     /// Returns the latest confirmed time of any producer.
     pub(crate) fn latest_ms(&self) -> Option<i64> {
         self.latest.confirmed_ms

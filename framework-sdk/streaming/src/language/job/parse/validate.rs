@@ -65,7 +65,9 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
 
     let mut problems = Vec::new();
     let mut job = read_job(Section::root(table, &[KEYS], &mut problems), text, Rules::default());
-    job.source.members.unnested = job.find_unnested_column();
+    if problems.is_empty() {
+        job.source.members.unnested = job.find_unnested_column();
+    }
     if problems.is_empty() && job.has_ambiguous_sink() {
         let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
         return Err(JobError::single("sink.path", message.to_owned()));

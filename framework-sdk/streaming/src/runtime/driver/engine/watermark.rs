@@ -144,6 +144,9 @@ impl<S, X, P> Engine<S, X, P> {
         if let Some(guess) = &tracker.guess {
             self.report_wrong_guess(guess, &reports, &policy);
         }
+        if job.replaces_closed_rows() {
+            tracker.note_late_records(&reports, plan.batch_time_ms.saturating_add(MAX_CLOCK_SKEW_MS));
+        }
 
         let stamp = self.protocol.sections.time.stamp.unwrap_or_default();
         let planned = self.protocol.planned_position();
@@ -347,6 +350,18 @@ impl<S, X, P> Engine<S, X, P> {
         self.conditions.raise(WATERMARK_AHEAD, &message, &remedy);
     }
 
+    /// Returns the earliest watermark at which no late record that is sent again can replace a row.
+    fn find_reset_limit(&self, clock_ms: i64) -> Option<i64> {
+        let late_ms = self.protocol.sections.time.watermark.late_ms?;
+        if !self.setup.job.replaces_closed_rows() || late_ms > clock_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
+            return None;
+        }
+
+        // The row of a window that has not ended by the clock is incomplete, and current records need that window.
+        let end_ms = self.find_last_end(late_ms).filter(|end_ms| *end_ms <= clock_ms);
+        Some(end_ms.unwrap_or(clock_ms.min(late_ms + 1)))
+    }
+
     pub(super) fn describe_reset_command(&self) -> String {
         match self.setup.address {
             Some(_) => format!("`tepui stream reset-watermark {}`", self.setup.job.name),
@@ -366,6 +381,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
 
         self.load_state().await?;
+        let to_ms = request.to_ms.max(self.find_reset_limit(unix_time_ms().cast_signed()));
+
         let disk = self.setup.disk;
         let generation = self.setup.generation;
         let batch = self.protocol.committed.batch + 1;
@@ -378,10 +395,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let has_senders = self.setup.job.source.has_receivers();
         let has_event_time = |name: &str| !(has_senders && name.starts_with(SENDER_PREFIX));
         let mut next = self.protocol.propose();
-        next.reset_watermark(request.to_ms, keyed_state, has_event_time);
+        next.reset_watermark(to_ms, keyed_state, has_event_time);
 
         let time = &mut next.sections_mut().time;
-        time.watermark = WatermarkTracker::default();
+        time.watermark.reset();
         time.watermark_reset = Some(request.id);
         time.drop_window = None;
 

@@ -58,7 +58,10 @@ impl CleanupMarker {
             content => serde_json::from_slice(&content?).map(Some).map_err(|error| {
                 io::Error::new(
                     ErrorKind::InvalidData,
-                    format!("the cleanup marker is corrupt ({error}); delete it"),
+                    format!(
+                        "the cleanup marker is corrupt ({error}); if the job was restored or started over, put back \
+                         the files that were archived since; then delete the marker"
+                    ),
                 )
             }),
         }
@@ -83,12 +86,14 @@ impl CleanupMarker {
 pub(crate) fn explain_removed_input(job: &Job) -> Result<Option<String>, FileFault> {
     let Some(dir) = job.source.directory() else { return Ok(None) };
     let path = CleanupMarker::path(dir);
-    let marker = match CleanupMarker::read(dir) {
+    let has_removed = match CleanupMarker::read(dir) {
         // Another job's marker need not be readable.
-        Err(_) if dir.cleanup.is_none() => None,
-        marker => marker.map_err(FileFault::io("read", &path))?,
+        Err(_) if dir.cleanup.is_none() => false,
+        // Only a removal writes a marker, so a corrupt one shows that too.
+        Err(error) if error.kind() == ErrorKind::InvalidData => true,
+        marker => marker.map_err(FileFault::io("read", &path))?.is_some_and(|marker| marker.job == job.name),
     };
-    if marker.is_none_or(|marker| marker.job != job.name) {
+    if !has_removed {
         return Ok(None);
     }
 

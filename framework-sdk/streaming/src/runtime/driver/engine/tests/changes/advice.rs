@@ -15,7 +15,7 @@
 //! renaming, similar_files       connectors/source/files/tests/identity.rs
 //! ignore_table_log              connectors/source/files/tests/lake.rs
 //! the cleanup marker            connectors/source/files/tests/cleanup.rs
-//! purging dead letters          chaos/watermark.rs
+//! purging dead letters          chaos/watermark.rs, and streams/cluster_checkpoints.rs of the system tests
 //! ```
 
 use std::fs;
@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tepui_std_ext::clock::unix_time_ms;
 use toml::Value;
 
 use crate::language::job::{Job, edit};
@@ -242,10 +243,106 @@ async fn the_repair_of_late_records_never_replaces_a_row_by_a_part_of_it() {
     workspace.add("c.csv", 90_000..90_020);
     run(&job, 172).await.unwrap();
     let effects = reset(&job, Some("1970-01-01T00:03:00Z")).await.unwrap();
-    assert!(effects.contains("do not send late records again"), "{effects}");
+    assert!(effects.contains("run a finite job"), "{effects}");
     workspace.add("d.csv", [7, 8, 170].into_iter().chain(180..270));
     assert_eq!(run(&job, 265).await.unwrap(), 5);
     assert_eq!(read_counts().await, ["62", "60", "30", "60"]);
+
+    // However far back and however often the job is reset, these records stay late.
+    for _ in 0..2 {
+        reset(&job, Some("1970-01-01T00:00:00Z")).await.unwrap();
+    }
+    workspace.add("e.csv", [7, 8, 170].into_iter().chain(270..330));
+    assert_eq!(run(&job, 328).await.unwrap(), 8);
+    assert_eq!(read_counts().await, ["62", "60", "30", "60", "60"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watermark_in_the_future_is_reset_without_a_time_and_replaces_no_row() {
+    let Some(server) = Postgres::start().await else { return };
+    let url = server.url();
+    let workspace = Workspace::new();
+    let table = describe_table(&url, "'window_start'");
+    let job = workspace.job(&[&table, WINDOWS], &[("source.event_time.allow_future", true.into())]);
+    let future = unix_time_ms().cast_signed() / 60_000 * 60 + 7200;
+    workspace.add("a.csv", (0..150).chain(future..future + 20));
+    run(&job, 170).await.unwrap();
+    workspace.add("b.csv", [future - 100]);
+    run(&job, 171).await.unwrap();
+    workspace.add("c.csv", 150..160);
+    assert_eq!(run(&job, 181).await.unwrap(), 11);
+
+    reset(&job, None).await.unwrap();
+    workspace.add("d.csv", (150..160).chain(180..270));
+    assert_eq!(run(&job, 281).await.unwrap(), 21);
+    let counts = Postgres::query(&url, "SELECT n FROM t ORDER BY window_start").await;
+    assert_eq!(counts.concat(), ["60", "60", "30", "60"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reset_opens_the_current_window_and_needs_no_time_before_the_first_row() {
+    let Some(server) = Postgres::start().await else { return };
+    let table = describe_table(&server.url(), "'window_start'");
+    let workspace = Workspace::new();
+    let changes = [
+        ("source.event_time.allow_future", true.into()),
+        ("source.event_time.max_ahead", "900d".into()),
+        ("window.size", "365d".into()),
+    ];
+    let job = workspace.job(&[&table, WINDOWS], &changes);
+    let now = unix_time_ms().cast_signed() / 1000;
+    workspace.add("a.csv", [now; 20]);
+    run(&job, 20).await.unwrap();
+    reset(&job, None).await.unwrap();
+
+    workspace.add("b.csv", [now + 800 * 86_400; 20]);
+    run(&job, 40).await.unwrap();
+    workspace.add("c.csv", [now]);
+    assert_eq!(run(&job, 41).await.unwrap(), 1);
+    reset(&job, None).await.unwrap();
+    workspace.add("d.csv", [now]);
+    assert_eq!(run(&job, 42).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_corrupt_cleanup_marker_protects_the_result_and_can_be_deleted() {
+    let workspace = Workspace::new();
+    let job = workspace.job(&[FILES, ARCHIVE], &[]);
+    workspace.add("a.csv", 0..2);
+    run(&job, 2).await.unwrap();
+
+    let marker = find_only_entry(&workspace.path("in/.tepui-cleanup")).join("marker");
+    fs::write(&marker, "{").unwrap();
+    assert!(matches!(LocalRun::start_over(&job).await, Err(LocalRunError::InputRemoved(_))));
+    assert_eq!(workspace.read_column("id"), [0, 1]);
+
+    LocalRun::delete(&job).unwrap();
+    workspace.add("b.csv", [2]);
+    let error = run(&job, 3).await.unwrap_err().to_string();
+    assert!(error.contains("put back the files") && error.contains("then delete the marker"), "{error}");
+    let round = find_only_entry(&find_only_entry(&workspace.path("archive/a")));
+    fs::rename(round.join("a.csv"), workspace.path("in/a.csv")).unwrap();
+    fs::remove_file(marker).unwrap();
+    run(&job, 3).await.unwrap();
+    assert_eq!(workspace.read_column("id"), [0, 1, 2]);
+}
+
+#[tokio::test]
+async fn no_delay_for_a_started_job_keeps_the_result_of_ordered_input_and_counts_other_records() {
+    for (straggler, late) in [(299, 0), (7, 1)] {
+        let workspace = Workspace::new();
+        let parts = [FILES, WINDOWS, "source.finite = true\nbatch.max_records = 50"];
+        workspace.add("a.csv", 0..150);
+        fs::write(workspace.path("in/b.csv"), "other\n1\n").unwrap();
+        run(&workspace.job(&parts, &[]), 150).await.unwrap_err();
+        assert!(workspace.read_column("n").is_empty());
+
+        let job = workspace.job(&parts, &[("source.event_time.watermark_delay", "0s".into())]);
+        assert!(LocalRun::open(&job, 0).unwrap().progress().status.totals.records > 0);
+        workspace.add("b.csv", (150..299).chain([straggler]));
+        assert_eq!(run(&job, 300).await.unwrap(), late);
+        assert_eq!(workspace.read_column("n"), [60, 60, 60, 60, 60 - late.cast_signed()]);
+    }
 }
 
 #[tokio::test]

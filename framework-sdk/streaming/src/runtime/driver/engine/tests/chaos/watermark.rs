@@ -103,7 +103,12 @@ async fn late_records_beyond_the_bound_are_reported_and_a_purge_makes_room() {
     assert_eq!(fixture.stored_register().await["kept_late"]["lost"], 40 - kept.lines().count());
     assert_eq!(list_problems(&fixture).await, ["late_records", "late_records_lost"]);
 
-    fs::remove_dir_all(job.checkpoint.dead_letter_dir().path).unwrap();
+    let problems = fixture.stored_register().await["problems"].to_string();
+    assert!(problems.contains("move the files of dead-letters/"), "{problems}");
+    let moved = tempfile::tempdir().unwrap();
+    for file in fs::read_dir(job.checkpoint.dead_letter_dir().path).unwrap().map(Result::unwrap) {
+        fs::rename(file.path(), moved.path().join(file.file_name())).unwrap();
+    }
     write(&fixture.input("b.csv"), &records(50..53, |_| 0));
     run_for(&fixture, &job, 1, None).await;
     assert_eq!(read_dead_letters(&job).lines().count(), 3);
