@@ -29,7 +29,7 @@ use crate::language::time::repeated_hour::LocalMarks;
 use crate::language::value::{CutColumns, Value};
 use crate::operators::watermark::TimeRecorder;
 use crate::operators::{GroupTable, Observed, Pipeline, StatefulOperators};
-use crate::runtime::python::PythonFunctions;
+use crate::runtime::python::{CallProgress, PythonFunctions};
 use crate::storage::register::{DriftFinding, SlotAbsences};
 use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::state::{self, RowBuffer, StateError};
@@ -40,6 +40,8 @@ pub(crate) struct SlotRunner {
     pub(super) job: Job,
     pub(super) pipeline: Pipeline<Lookup>,
     pub(super) python: Option<Box<PythonFunctions>>,
+    /// That of the running attempt.
+    pub(crate) call_progress: CallProgress,
     /// The last attempt has ended because a lookup table is being written.
     pub(super) awaits_table: bool,
     /// Whether one record can become several.
@@ -100,6 +102,7 @@ impl SlotRunner {
             job: job.clone(),
             pipeline: Pipeline::new(job),
             python: PythonFunctions::new(job).map(Box::new),
+            call_progress: CallProgress::default(),
             awaits_table: false,
             fans_out: job.operators.iter().any(Operator::fans_out),
             stateful: StatefulOperators::new(job),
@@ -124,7 +127,8 @@ impl SlotRunner {
     pub(super) fn adopt_rules(&mut self, task: &SlotTask) {
         let rules = Rules::new(task.rules, task.legacy);
         if rules != self.job.rules {
-            *self = Self::new(&self.job.with_rules(rules), self.disk);
+            let call_progress = self.call_progress.clone();
+            *self = Self { call_progress, ..Self::new(&self.job.with_rules(rules), self.disk) };
         }
     }
 

@@ -20,6 +20,7 @@ use crate::operators::Duplicates;
 use crate::runtime::batch::slot::SlotRunner;
 use crate::runtime::batch::{AttemptError, AttemptOutcome, HoldBudget, SlotFailure, SlotResult, SlotTask};
 use crate::runtime::environment;
+use crate::runtime::python::CallProgress;
 use crate::runtime::wire::auth;
 use crate::runtime::wire::{
     FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, Payload, ToExecutor, read_frame,
@@ -201,6 +202,7 @@ impl Worker {
         // Dropped with the session, which discards the results of slots that are still running.
         let mut slots = JoinSet::new();
         let mut decisions: BTreeMap<String, oneshot::Sender<Duplicates>> = BTreeMap::new();
+        let mut calls: BTreeMap<String, CallProgress> = BTreeMap::new();
         let runners = Arc::new(Runners {
             job: self.job.clone(),
             disk: self.disk,
@@ -211,6 +213,7 @@ impl Worker {
 
         loop {
             decisions.retain(|_, decision| !decision.is_closed());
+            calls.retain(|attempt, _| decisions.contains_key(attempt));
             while let Some(ended) = slots.try_join_next() {
                 if let Err(error) = ended {
                     warn!(%error, "slot task failed");
@@ -228,10 +231,12 @@ impl Worker {
 
             match message {
                 ToExecutor::Ping => {
+                    let advancing = calls.iter().filter(|(_, progress)| progress.is_advancing());
+                    let advancing = advancing.map(|(attempt, _)| attempt.clone()).collect();
                     let response =
                         match self.job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()) {
                             Some(delay) => FromExecutor::Waiting { delay },
-                            None => FromExecutor::Pong,
+                            None => FromExecutor::Pong { advancing },
                         };
                     // If the queue is full, its messages serve as heartbeats.
                     let _ = responses.try_send(response);
@@ -244,7 +249,8 @@ impl Worker {
 
                     let (sender, decision) = oneshot::channel();
                     decisions.insert(task.attempt.clone(), sender);
-                    slots.spawn(Arc::clone(&runners).run_slot(*task, decision, responses.clone()));
+                    let progress = calls.entry(task.attempt.clone()).or_default().clone();
+                    slots.spawn(Arc::clone(&runners).run_slot(*task, progress, decision, responses.clone()));
                 }
                 ToExecutor::Run { task } => {
                     return SessionEnd::Lost(format!("received a task of generation {}", task.generation));
@@ -283,11 +289,12 @@ impl Runners {
     async fn run_slot(
         self: Arc<Self>,
         task: SlotTask,
+        progress: CallProgress,
         decision: oneshot::Receiver<Duplicates>,
         responses: mpsc::Sender<FromExecutor>,
     ) {
         let attempt = task.attempt.clone();
-        let response = match self.run_phases(task, decision, &responses).await {
+        let response = match self.run_phases(task, progress, decision, &responses).await {
             Ok(Some(done)) => FromExecutor::Done { done },
             Ok(None) => return,
             Err(AttemptError::Failed(failure)) => FromExecutor::Failed { attempt, failure },
@@ -303,12 +310,17 @@ impl Runners {
     async fn run_phases(
         self: &Arc<Self>,
         task: SlotTask,
+        progress: CallProgress,
         decision: oneshot::Receiver<Duplicates>,
         responses: &mpsc::Sender<FromExecutor>,
     ) -> Result<Option<SlotResult>, AttemptError> {
         let attempt = task.attempt.clone();
         let budget = self.hold_budget.clone();
-        let slot = match self.run_phase(move |runner| runner.attempt(&task, &budget)).await? {
+        let read = move |runner: &mut SlotRunner| {
+            runner.call_progress = progress;
+            runner.attempt(&task, &budget)
+        };
+        let slot = match self.run_phase(read).await? {
             AttemptOutcome::Done(result) => return Ok(Some(*result)),
             AttemptOutcome::Held { slot, keys } => {
                 // If the session has ended, so has the decision's channel.

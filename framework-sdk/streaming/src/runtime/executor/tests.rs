@@ -2,6 +2,7 @@
 //! executors are reassigned, and unauthenticated peers are rejected.
 
 mod deduplication;
+mod slow_functions;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -345,7 +346,7 @@ async fn unauthenticated_and_newer_executors_are_rejected() {
     assert_eq!(try_handshake(job, hello(job, 5, "mine"), valid_proof).await, Some(ToExecutor::Ping));
     assert_eq!(try_handshake(job, hello(job, 0, "mine"), wrong_proof).await, None);
     assert_eq!(try_handshake(job, hello(job, 0, "mine"), replayed).await, None);
-    assert_eq!(try_handshake(job, FromExecutor::Pong, valid_proof).await, None);
+    assert_eq!(try_handshake(job, FromExecutor::Pong { advancing: Vec::new() }, valid_proof).await, None);
     let newer = try_handshake(job, hello(job, 6, "mine"), valid_proof).await;
     assert!(
         matches!(newer, Some(ToExecutor::Stop { exit: false, .. })),

@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tepui_std_ext::sync::lock;
 
 use super::process::{PythonError, PythonProcess, check_interpreter};
+use super::progress::CallProgress;
 use super::protocol::{RequestRows, declare_operator};
 use crate::language::job::{Call, Job, Operator, PythonModule};
 use crate::runtime::batch::SlotFailure;
@@ -43,6 +44,8 @@ struct CallState {
     process: Option<PythonProcess>,
     /// For each operator, the number of rows in its next request.
     request_rows: Vec<usize>,
+    /// The longest wait for a response.
+    slowest: Option<Duration>,
     has_fault: bool,
 }
 
@@ -66,7 +69,8 @@ impl PythonFunctions {
             "load_alarm_seconds": (module.timeout.max(MIN_LOAD_TIMEOUT) + ORPHAN_DELAY).as_secs(),
             "call_alarm_seconds": (module.timeout + ORPHAN_DELAY).as_secs(),
         });
-        let state = CallState { process: None, request_rows: vec![1; calls.len()], has_fault: false };
+        let state =
+            CallState { process: None, request_rows: vec![1; calls.len()], slowest: None, has_fault: false };
         Some(Self { module, calls, setup: format!("{setup}\n"), state: Mutex::new(state) })
     }
 
@@ -90,11 +94,20 @@ impl PythonFunctions {
         operator: usize,
         rows: &RequestRows,
         range: &Range<usize>,
+        progress: &CallProgress,
     ) -> Result<String, PythonError> {
         let mut state = lock(&self.state);
+        // Only the timeout says how long the first call may take, for which the file is loaded too.
+        progress.expect_response(state.slowest.map_or(self.module.timeout, |slowest| 2 * slowest));
+
         let mut process = state.process.take().map_or_else(|| self.start(), Ok)?;
+        let sent_at = Instant::now();
         let response = process.exchange(&rows.to_request(operator, range), self.module.timeout)?;
         state.process = Some(process);
+
+        let slowest = sent_at.elapsed().max(state.slowest.unwrap_or_default());
+        state.slowest = Some(slowest);
+        progress.expect_response(2 * slowest);
 
         let max_rows = (2 * state.request_rows[operator]).min(MAX_REQUEST_ROWS);
         state.request_rows[operator] =

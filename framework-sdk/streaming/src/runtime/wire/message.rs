@@ -36,7 +36,11 @@ pub(crate) enum FromExecutor {
     Proof {
         mac: String,
     },
-    Pong,
+    Pong {
+        /// The attempts whose Python functions are returning results. Older builds neither send nor read it.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        advancing: Vec<String>,
+    },
     /// Replaces `Pong` while the masters' checkpoint store holds the executor up. Older drivers run no such jobs.
     Waiting {
         delay: StoreDelay,
@@ -74,7 +78,7 @@ impl FromExecutor {
             | Self::Failed { attempt, .. }
             | Self::PythonFailed { attempt, .. }
             | Self::Stalled { attempt, .. } => Some(attempt),
-            Self::Hello { .. } | Self::Proof { .. } | Self::Pong | Self::Waiting { .. } => None,
+            Self::Hello { .. } | Self::Proof { .. } | Self::Pong { .. } | Self::Waiting { .. } => None,
         }
     }
 }
@@ -110,4 +114,27 @@ pub(crate) enum ToExecutor {
         reason: String,
         exit: bool,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_builds_and_this_one_read_each_others_pongs() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        #[serde(tag = "type", rename_all = "snake_case")]
+        enum Released {
+            Pong,
+        }
+
+        let pong = serde_json::to_string(&FromExecutor::Pong { advancing: vec!["a".to_owned()] }).unwrap();
+        assert_eq!(serde_json::from_str::<Released>(&pong).unwrap(), Released::Pong);
+
+        let pong = serde_json::to_string(&Released::Pong).unwrap();
+        assert_eq!(
+            serde_json::from_str::<FromExecutor>(&pong).unwrap(),
+            FromExecutor::Pong { advancing: Vec::new() }
+        );
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tepui_proto::stream_status::StallCause;
+use tepui_sdk::lease::waits;
 use tepui_std_ext::sync::lock;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -100,6 +101,17 @@ impl Conditions {
         {
             table.outage_time += since.elapsed();
         }
+    }
+
+    /// Records the start of a batch. The masters report a stall unless it advances or ends within `timeout`.
+    pub(crate) fn begin_step(&self, timeout: Duration) {
+        lock(&self.table).step_timeout = timeout;
+        self.extend_step();
+    }
+
+    /// Records that the running batch has advanced, which restarts that timeout.
+    pub(crate) fn extend_step(&self) {
+        waits().record_step(Some(lock(&self.table).step_timeout));
     }
 
     /// Returns for how long outages of the sink or the bucket have stalled the stream since the last call.

@@ -46,6 +46,8 @@ pub(super) struct ConditionTable {
     pub(super) published_batch: u64,
     /// The sum of the waits for the sink or the bucket that have ended, and were long enough to be reported.
     pub(super) outage_time: Duration,
+    /// How long the running batch may take without advancing.
+    pub(super) step_timeout: Duration,
 }
 
 impl Conditions {

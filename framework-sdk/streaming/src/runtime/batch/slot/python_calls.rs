@@ -185,7 +185,8 @@ where
             let owners = &queue.owners[range.clone()];
 
             let fail = |error: PythonError| python.fail(&error, &self.locate(operator, owners));
-            let text = python.call(operator, &queue.rows, &range).map_err(fail)?;
+            let text =
+                python.call(operator, &queue.rows, &range, &self.runner.call_progress).map_err(fail)?;
             let response =
                 Response::parse(&text, owners.len(), python.calls[operator].columns.len()).map_err(fail)?;
 

@@ -92,7 +92,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let last_ms = self.protocol.sections.status.stats.last().map_or(0, |stats| stats.ms);
         let expected =
             Duration::from_secs(plan.records / MIN_RECORDS_PER_SECOND) + Duration::from_millis(last_ms);
-        waits().record_step(Some(STEP_TIMEOUT + 2 * expected));
+        self.conditions.begin_step(STEP_TIMEOUT + 2 * expected);
 
         let bad_records = self.protocol.totals.bad_records;
         Box::pin(self.run_batch(plan)).await?;

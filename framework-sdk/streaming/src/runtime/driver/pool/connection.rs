@@ -118,7 +118,8 @@ async fn receive(
         }
 
         let event = match message {
-            FromExecutor::Pong => {
+            FromExecutor::Pong { advancing } => {
+                connected.set_advancing(id, advancing);
                 connected.set_store_delay(id, None);
                 continue;
             }

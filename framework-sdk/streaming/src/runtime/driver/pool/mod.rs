@@ -99,6 +99,8 @@ struct Member {
     /// The driver no longer needs it, so its end is not a loss.
     is_surplus: bool,
     store_delay: Option<StoreDelay>,
+    /// The attempts that it has reported as advancing, until the engine takes them.
+    advancing: Vec<String>,
     /// The attempts that await its response. Those of finished batches have the time at which it counts as stuck.
     attempts: BTreeMap<String, Option<Instant>>,
 }
@@ -261,6 +263,17 @@ impl ConnectedExecutors {
         lock(&self.members).values().filter_map(|member| member.store_delay.clone()).min()
     }
 
+    fn set_advancing(&self, connection: ConnectionId, attempts: Vec<String>) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.advancing = attempts;
+        }
+    }
+
+    /// Returns the attempts that were reported as advancing since the last call.
+    fn take_advancing(&self) -> Vec<String> {
+        lock(&self.members).values_mut().flat_map(|member| std::mem::take(&mut member.advancing)).collect()
+    }
+
     /// Asks every executor to exit.
     pub(crate) fn stop_all(&self, reason: &str) {
         for member in lock(&self.members).values() {
@@ -287,6 +300,7 @@ impl ConnectedExecutors {
                 has_failed: false,
                 is_surplus: false,
                 store_delay: None,
+                advancing: Vec::new(),
                 attempts: BTreeMap::new(),
             },
         );

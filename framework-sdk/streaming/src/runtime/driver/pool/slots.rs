@@ -23,7 +23,7 @@ use crate::storage::liveness::TOLERATED_WAIT;
 
 /// Interval between checks for slow slots.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between warnings about unfinished slots.
+/// A batch that has not advanced for this long is stalled, and a warning repeats at this interval.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// A batch is not late until it has waited this long for its next slot.
 const MIN_LATE_DELAY: Duration = Duration::from_secs(5);
@@ -291,6 +291,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
         let mut reported = 0;
+        let mut stall_at = start + WARNING_INTERVAL;
         let mut advanced_at = start;
         let mut changes = self.connected.changes();
         let mut holds = self.connected.hold.subscribe();
@@ -299,6 +300,16 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
 
         loop {
             self.connected.health()?;
+            for attempt in self.connected.take_advancing() {
+                scheduler.on_progress(self.now_ms(), &attempt);
+            }
+            if scheduler.take_progress() {
+                advanced_at = Instant::now();
+                stall_at = advanced_at + WARNING_INTERVAL;
+                warn_at = stall_at;
+                conditions.extend_step();
+            }
+
             let hold = holds.borrow_and_update().clone();
             let is_held = hold.is_some();
             if !is_held {
@@ -308,7 +319,6 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
             while let Some(result) = scheduler.result(reported) {
                 work.early_results.report(result);
                 reported += 1;
-                advanced_at = Instant::now();
             }
             self.report_lateness(&scheduler, &mut advanced_at);
             conditions.set_stall(StallReason::Registry, scheduler.find_stall());
@@ -325,7 +335,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 Some(delay.describe())
             } else if self.executors.is_empty() {
                 Some(self.warning().unwrap_or_else(|| NO_EXECUTORS.to_owned()))
-            } else if start.elapsed() >= WARNING_INTERVAL && scheduler.find_stall().is_none() {
+            } else if Instant::now() >= stall_at && scheduler.find_stall().is_none() {
                 scheduler.describe_unfinished()
             } else {
                 None
@@ -374,5 +384,58 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
     fn warning(&self) -> Option<String> {
         let throttled = self.connected.store_delay().filter(|delay| *delay == StoreDelay::Throttled);
         self.connected.health().ok().flatten().or(throttled.map(|delay| delay.describe()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::language::job::Job;
+    use crate::runtime::batch::SlotTask;
+    use crate::runtime::driver::Stopped;
+    use crate::runtime::driver::fleet::SlotActivity;
+    use crate::runtime::driver::pool::event_channel;
+
+    struct NoFaults;
+
+    impl Probe for NoFaults {
+        async fn reach(&self, _: Point, _: u64) -> Result<(), Stopped> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_is_stalled_and_late_only_once_its_slot_stops_advancing() {
+        let job = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/s'";
+        let policy = Job::from_toml_str(job).unwrap().supervision;
+        let (events, inbox) = event_channel();
+        let (outbox, mut frames) = mpsc::channel(8);
+        let connection = ConnectionId(1);
+        let connected = ConnectedExecutors::default();
+        connected.join(connection, "x", outbox.clone());
+        events
+            .send(PoolEvent::Joined { connection, executor: "x".to_owned(), capacity: 1, outbox })
+            .await
+            .unwrap();
+
+        let mut slots = PoolSlots::new(inbox, Duration::from_secs(30), policy, NoFaults, connected.clone());
+        let conditions = Conditions::default();
+        let work =
+            BatchWork { batch: 1, tasks: vec![SlotTask::default()], early_results: EarlyResults::default() };
+        let mut batch = Box::pin(slots.run(work, &conditions));
+        let mut observe_after = async |duration| {
+            timeout(duration, &mut batch).await.unwrap_err();
+            (conditions.has_failed_attempt(&[StallReason::Executors]), connected.find_activity())
+        };
+
+        observe_after(CHECK_INTERVAL).await;
+        let Ok(ToExecutor::Run { task }) = frames.try_recv() else { panic!("the slot has not started") };
+        for _ in 0..100 {
+            connected.set_advancing(connection, vec![task.attempt.clone()]);
+            assert_eq!(observe_after(Duration::from_secs(1)).await, (false, SlotActivity::Running));
+        }
+        assert_eq!(observe_after(WARNING_INTERVAL).await, (true, SlotActivity::Late));
     }
 }

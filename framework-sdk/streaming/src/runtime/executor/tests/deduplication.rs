@@ -125,7 +125,7 @@ async fn serve(
                 let (slot, Behavior::Normal) = held.remove(&attempt).unwrap() else { return None };
                 FromExecutor::Done { done: runner.finish(*slot, &duplicates).unwrap() }
             }
-            _ => FromExecutor::Pong,
+            _ => FromExecutor::Pong { advancing: Vec::new() },
         };
 
         write_frame(&mut stream, &response).await.ok()?;

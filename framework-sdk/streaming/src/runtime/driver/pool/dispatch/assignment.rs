@@ -48,12 +48,17 @@ impl SlotScheduler {
         let straggler_ms = if all_placed { self.straggler_ms().or(self.first_straggler_ms) } else { None };
         let reading_ms = if all_placed { find_straggler_ms(&self.reading_durations_ms) } else { None };
 
-        for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
+        let mut unfinished: Vec<&mut Slot> =
+            self.slots.iter_mut().filter(|slot| slot.result.is_none()).collect();
+        // No slot runs twice while another waits for an executor.
+        unfinished.sort_by_key(|slot| slot.running.iter().any(|attempt| !attempt.is_suspect));
+
+        for slot in unfinished {
             let awaited = slot.running.iter().filter(|attempt| !attempt.is_suspect);
             let needs_attempt = match awaited.clone().min_by_key(|attempt| attempt.started_ms) {
                 None => true,
                 Some(oldest) => {
-                    let age_ms = now_ms.saturating_sub(oldest.started_ms);
+                    let age_ms = now_ms.saturating_sub(oldest.advanced_ms);
                     let exceeds = |limit: Option<u64>| {
                         age_ms >= self.slot_timeout_ms || limit.is_some_and(|limit| age_ms >= limit)
                     };
@@ -89,11 +94,13 @@ impl SlotScheduler {
                 id: next_id(),
                 connection,
                 started_ms: now_ms,
+                advanced_ms: now_ms,
                 is_suspect: false,
                 phase: Phase::Reading,
             };
             starts.push((connection, SlotTask { attempt: attempt.id.clone(), ..slot.task.clone() }));
             slot.running.push(attempt);
+            slot.started_attempts = slot.started_attempts.saturating_add(1);
         }
         starts
     }

@@ -1,9 +1,9 @@
 //! Slot scheduler: assigns slots to executors. Pure, with time passed as an argument.
 //!
-//! A slot without a running attempt goes to the executor with the most free capacity. A slot gets a speculative second
-//! attempt on another executor if it exceeds the timeout, or is a straggler once all slots are placed; the first result
-//! wins. The slots of a lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be
-//! the cause.
+//! A slot without a running attempt goes to the executor with the most free capacity. With the capacity that is left,
+//! a slot gets a speculative second attempt on another executor if it exceeds the timeout, or is a straggler once all
+//! slots are placed; the first result wins. Both times count from the attempt's last reported progress. The slots of a
+//! lost executor are reassigned, but a slot whose executors are killed repeatedly is assumed to be the cause.
 //!
 //! A deduplicating attempt has two phases. Between them it waits for earlier slots, which does not make it slow.
 
@@ -21,12 +21,16 @@ use crate::runtime::receiver::RestartTracker;
 
 /// Maximum number of ranges listed when describing a slot.
 const MAX_LISTED_RANGES: usize = 3;
+/// A slot with more attempts than this keeps starting over, so their progress is not that of the batch.
+const MAX_ADVANCING_ATTEMPTS: u32 = 3;
 
 #[derive(Debug)]
 struct Attempt {
     id: String,
     connection: ConnectionId,
     started_ms: u64,
+    /// When it started or last reported progress.
+    advanced_ms: u64,
     /// Its executor has stopped responding, so a result is accepted but not awaited.
     is_suspect: bool,
     phase: Phase,
@@ -46,6 +50,7 @@ enum Phase {
 struct Slot {
     task: SlotTask,
     running: Vec<Attempt>,
+    started_attempts: u32,
     restarts: RestartTracker,
     last_failure: Option<String>,
     /// The executor of the last failed attempt. The next attempt avoids it if possible.
@@ -73,6 +78,7 @@ impl Slot {
         Self {
             task,
             running: Vec::new(),
+            started_attempts: 0,
             restarts: RestartTracker::new(policy),
             last_failure: None,
             avoid: None,
@@ -110,6 +116,7 @@ pub(super) struct SlotScheduler {
     durations_ms: Vec<u64>,
     /// Of first phases. No deduplicating slot finishes before an earlier one has ended that phase.
     reading_durations_ms: Vec<u64>,
+    has_advanced: bool,
 }
 
 impl SlotScheduler {
@@ -120,7 +127,25 @@ impl SlotScheduler {
             first_straggler_ms: None,
             durations_ms: Vec::new(),
             reading_durations_ms: Vec::new(),
+            has_advanced: false,
         }
+    }
+
+    /// Records that an attempt is still processing records.
+    pub(super) fn on_progress(&mut self, now_ms: u64, attempt: &str) {
+        for slot in &mut self.slots {
+            if let Some(attempt) =
+                slot.running.iter_mut().find(|a| a.id == attempt && a.phase == Phase::Reading)
+            {
+                attempt.advanced_ms = now_ms;
+                self.has_advanced |= slot.started_attempts <= MAX_ADVANCING_ATTEMPTS;
+            }
+        }
+    }
+
+    /// Returns whether a slot has advanced or finished since the last call.
+    pub(super) fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_advanced)
     }
 
     /// Records that an attempt has sent its keys. Returns its slot, or `None` if it is no longer tracked.
@@ -136,6 +161,7 @@ impl SlotScheduler {
         let Some((_, attempt)) = find_attempt(&mut self.slots, attempt) else { return false };
         if let Phase::Held { since_ms } = attempt.phase {
             attempt.started_ms += now_ms.saturating_sub(since_ms);
+            attempt.advanced_ms += now_ms.saturating_sub(since_ms);
         }
         attempt.phase = Phase::Finishing;
         true
@@ -165,6 +191,7 @@ impl SlotScheduler {
         }
         slot.running.clear();
         slot.result = Some(done);
+        self.has_advanced = true;
     }
 
     /// Returns all results, once every slot has one.

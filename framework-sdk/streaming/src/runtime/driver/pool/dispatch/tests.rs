@@ -195,6 +195,41 @@ fn slow_slots_get_a_second_attempt_and_the_first_result_wins() {
 }
 
 #[test]
+fn a_waiting_slot_starts_before_a_slow_one_runs_twice() {
+    let mut fixture = Fixture::new(3);
+    fixture.assign(0, &[(A, 1), (B, 1)]);
+    fixture.scheduler.on_done(20_000, done(0, "t1"));
+    assert_eq!(fixture.assign(20_000, &[(A, 0), (B, 1)]), starts(&[(2, 2, "t3")]));
+}
+
+#[test]
+fn an_attempt_is_slow_only_once_it_stops_advancing() {
+    let mut fixture = Fixture::new(1);
+    fixture.scheduler.expect_pace(0);
+    fixture.assign(0, &[(A, 1)]);
+    for now_ms in (1..=60).map(|second| second * 1000) {
+        fixture.scheduler.on_progress(now_ms, "t1");
+        assert!(fixture.scheduler.take_progress());
+        assert_eq!(fixture.assign(now_ms + 999, &[(B, 1)]), []);
+    }
+
+    fixture.scheduler.on_progress(61_000, "of an earlier batch");
+    assert!(!fixture.scheduler.take_progress());
+    assert_eq!(fixture.assign(60_000 + FIRST_STRAGGLER_MIN_MS, &[(B, 1)]), starts(&[(2, 0, "t2")]));
+}
+
+#[test]
+fn a_slot_that_keeps_starting_over_does_not_advance_its_batch() {
+    let mut fixture = Fixture::new(1);
+    for n in 1..=MAX_ADVANCING_ATTEMPTS + 1 {
+        let (_, _, attempt) = fixture.assign(0, &[(A, 1)]).remove(0);
+        fixture.scheduler.on_progress(0, &attempt);
+        assert_eq!(fixture.scheduler.take_progress(), n <= MAX_ADVANCING_ATTEMPTS);
+        fixture.scheduler.on_left(A, "a");
+    }
+}
+
+#[test]
 fn a_straggler_gets_a_second_attempt_once_all_slots_are_placed() {
     let mut fixture = Fixture::new(3);
     fixture.assign(0, &[(A, 3)]);
