@@ -205,11 +205,13 @@ def test_a_stream_reads_an_uploaded_table_and_is_scaled_replaced_and_stopped(cli
 
 def test_a_stream_uploads_its_python_file_and_new_code_is_a_change(client, tmp_path):
     code = tmp_path / "code.py"
-    code.write_text("def double(record):\n    return {'twice': 2 * record['n']}\n")
+    code.write_text("from rules import FACTOR\ndef double(record):\n    return {'twice': FACTOR * record['n']}\n")
+    (tmp_path / "rules").mkdir()
+    (tmp_path / "rules/__init__.py").write_text("FACTOR = 2\n")
     spec = {
         "name": "doubled",
         "source": {"kind": "http", "listen": "127.0.0.1:0", "copies": 1, "columns": [{"name": "n", "type": "int"}]},
-        "python": {"path": str(code)},
+        "python": {"path": str(code), "files": ["rules/"]},
         "operators": [{"call": "double", "columns": {"twice": "int"}}],
         "sink": {"kind": "stdout"},
         "executors": {"count": 1},

@@ -15,6 +15,7 @@ from typing import Any
 
 from ._artifacts import parse_files, upload_file, upload_path
 from ._config import MAX_FILE_BYTES, StrPath
+from ._directory import SUFFIX
 from ._transport import Transport
 from .errors import Invalid
 
@@ -117,9 +118,13 @@ class JobFile:
         table = self._parse(is_required=True)
         named = {str((self._directory / holder[name]).absolute()) for _, holder, name in _strings(table)}
         for path, name, key in extra:
-            artifact = upload_file(transport, path, name, key)
-            paths = dict.fromkeys([str(path.absolute()), *sorted(text for text in named if _is_same(text, path))])
-            entry = {"name": name, "sha256": artifact.sha256, "executable": artifact.executable, "paths": list(paths)}
+            upload = upload_path if key == "python.files" else upload_file
+            artifact = upload(transport, path, name, key)
+            entry: dict[str, Any] = {"name": artifact.name, "sha256": artifact.sha256}
+            entry["executable"] = artifact.executable
+            if not path.is_dir():
+                spellings = sorted(text for text in named if _is_same(text, path))
+                entry["paths"] = list(dict.fromkeys([str(path.absolute()), *spellings]))
             _append(table, "artifacts", entry)
         self._set(table)
 
@@ -131,10 +136,11 @@ class JobFile:
             return []
 
         path = self._directory / python["path"].removeprefix("file://")
-        keys = {name: "python.files" for _, name in _items(python.get("files")) if isinstance(name, str)}
+        keys = {name.rstrip("/"): "python.files" for _, name in _items(python.get("files")) if isinstance(name, str)}
         keys[path.name] = "python.path"
         listed = [entry.get("name") for _, entry in _items(table.get("artifacts")) if isinstance(entry, dict)]
-        return [(path.parent / name, name, key) for name, key in keys.items() if name not in listed]
+        missing = [name for name in keys if name not in listed and name + SUFFIX not in listed]
+        return [(path.parent / name, name, keys[name]) for name in missing]
 
     def _upload_fetch(self, transport: Transport, entry: dict[str, Any], key: str) -> dict[str, Any]:
         path = self._directory / entry["uri"]

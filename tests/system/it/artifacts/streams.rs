@@ -115,7 +115,7 @@ async fn python_code_is_uploaded_and_a_fix_resumes_after_a_crash() -> anyhow::Re
     };
     let job = format!(
         "{JOB}operators = [{{ call = 'tag', columns = {{ line = 'text', tag = 'text' }} }}]\n\
-         [python]\npath = 'f.py'\nfiles = ['tags.py']\n"
+         [python]\npath = 'f.py'\nfiles = ['tags']\n"
     );
     fixture.write("job.toml", format!("{job}interpreter = './missing'"))?;
     fixture.write(
@@ -125,16 +125,17 @@ async fn python_code_is_uploaded_and_a_fix_resumes_after_a_crash() -> anyhow::Re
     fs::create_dir(fixture.home.path().join("in"))?;
     assert_fails(fixture.tepui("submit job.toml").await, "python.files: cannot read");
 
-    fixture.write("tags.py", "ALL = {'a': 'first'}")?;
+    fs::create_dir(fixture.home.path().join("tags"))?;
+    fixture.write("tags/__init__.py", "ALL = {'a': 'first'}")?;
     fixture.tepui("submit job.toml").await?;
     wait_for_status("python.interpreter").await?;
 
     fixture.write("job.toml", job)?;
     fixture.tepui("submit --replace job.toml").await?;
     assert!(fixture.tepui("submit job.toml").await?.contains("already submitted"));
-    fixture.write("tags.py", "ALL = {'b': 'second', 'c': 'second'}")?;
+    fixture.write("tags/__init__.py", "ALL = {'b': 'second', 'c': 'second'}")?;
     expect_row(&fixture, "a", "a,first").await?;
-    assert!(fixture.tepui("stream plan job.toml").await?.contains("new code in tags.py"));
+    assert!(fixture.tepui("stream plan job.toml").await?.contains("new code in tags"));
 
     fixture.write("in/b.csv", "line\nb\n")?;
     wait_for_status("attempts have failed").await?;

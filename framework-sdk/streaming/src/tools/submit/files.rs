@@ -94,9 +94,12 @@ pub async fn attach_artifacts(
     if inherit && job.artifacts.iter().all(|artifact| python::is_python_file(&job, artifact)) {
         kept.extend(list_inherited(client, &job).await?);
     }
-    kept.retain(|old| !files.iter().any(|file| file.name == old.name || is_same_file(old, &file.path)));
+    kept.retain(|old| {
+        !files.iter().any(|file| old.is_replaced_by(&file.name) || is_same_file(old, &file.path))
+    });
 
     let names = kept.iter().map(|old| old.name.as_str()).chain(files.iter().map(|file| file.name.as_str()));
+    let names = names.map(JobArtifact::to_unpacked_name);
     match artifacts::check_names([PROGRAM_FILE, GENERATION_FILE].into_iter().chain(names)) {
         Err(error) if host == Host::Server => {
             return Err(JobError::single("artifacts", error.to_string()).into());
@@ -108,12 +111,13 @@ pub async fn attach_artifacts(
     let mut messages = Vec::new();
     for (file, uri) in files.iter().zip(artifacts::upload(client, files).await?) {
         let id = ArtifactId::from_uri(uri.value()).context("parse the URI of an upload")?;
-        let paths = vec![std::path::absolute(&file.path).context("resolve the path of a file")?];
+        let path = std::path::absolute(&file.path).context("resolve the path of a file")?;
+        let paths = if file.is_packed_directory() { Vec::new() } else { vec![path] };
         all.push(JobArtifact { id, name: file.name.clone(), executable: file.executable, paths });
     }
     for artifact in kept {
         match host {
-            Host::Submitter => messages.push(keep(client, &artifact).await?),
+            Host::Submitter => messages.push(keep(client, &job, &artifact).await?),
             Host::Server => messages.extend(renew(client, &job, &artifact).await?.map(FileNotice::Info)),
         }
         all.push(artifact);
@@ -139,7 +143,7 @@ pub async fn attach_artifacts(
 async fn list_inherited(client: &Client, job: &Job) -> anyhow::Result<Vec<JobArtifact>> {
     let Some(previous) = find_previous(client, &job.name).await? else { return Ok(Vec::new()) };
     let mut inherited = previous.artifacts.clone();
-    inherited.retain(|old| job.artifacts.iter().all(|listed| listed.name != old.name));
+    inherited.retain(|old| !job.artifacts.iter().any(|listed| old.is_replaced_by(&listed.name)));
     inherited.retain(|old| !python::is_python_file(&previous, old) || python::is_python_file(job, old));
     Ok(inherited)
 }
@@ -188,10 +192,16 @@ pub(super) fn set_key(spec: &mut DriverSpec, key: &str, value: Value) -> anyhow:
 
 /// Makes sure that the masters still have an inherited file. Only the same content is ever sent again, because the
 /// path comes from the cluster and not from this user.
-async fn keep(client: &Client, artifact: &JobArtifact) -> anyhow::Result<FileNotice> {
+async fn keep(client: &Client, job: &Job, artifact: &JobArtifact) -> anyhow::Result<FileNotice> {
     let name = &artifact.name;
     let text = format!("keeping the uploaded file {name}");
     let mut notice = FileNotice::Info(text.clone());
+    if let Some(file) = python::pack_again(job, artifact)
+        && file.hash().await?.0 == artifact.id
+    {
+        artifacts::upload(client, &[file]).await?;
+        return Ok(notice);
+    }
     if let Some(file) = artifact.paths.iter().find_map(|path| LocalFile::named(path, name).ok()) {
         if file.hash().await?.0 == artifact.id {
             artifacts::upload(client, &[file]).await?;

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use tepui_job_file::keys::{Key, KeyGroup};
+use tepui_proto::artifact::DIRECTORY_SUFFIX;
 use tepui_sdk::artifacts::{ArtifactId, check_names};
 use tepui_sdk::v1;
 use toml::{Table, Value};
@@ -30,7 +31,7 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct JobArtifact {
     pub(crate) id: ArtifactId,
-    /// Its path relative to the sandbox.
+    /// Its path relative to the sandbox. The archive of a directory has a suffix besides, and no `paths`.
     pub(crate) name: String,
     pub(crate) executable: bool,
     /// Its absolute path on the submitter's host, followed by other spellings that the job's settings use.
@@ -68,7 +69,24 @@ impl JobArtifact {
     }
 
     pub(crate) fn to_uri(&self) -> v1::command_info::Uri {
-        self.id.to_uri(&self.name, self.executable)
+        v1::command_info::Uri {
+            extract: Some(self.is_directory()),
+            ..self.id.to_uri(&self.name, self.executable)
+        }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.name.ends_with(DIRECTORY_SUFFIX)
+    }
+
+    /// Returns the name in the sandbox of the upload `name`.
+    pub(crate) fn to_unpacked_name(name: &str) -> &str {
+        name.strip_suffix(DIRECTORY_SUFFIX).unwrap_or(name)
+    }
+
+    /// Returns whether the upload `name` takes its place, or that of a directory above it.
+    pub(crate) fn is_replaced_by(&self, name: &str) -> bool {
+        Path::new(Self::to_unpacked_name(&self.name)).starts_with(Self::to_unpacked_name(name))
     }
 
     pub(crate) fn has_path(&self, path: &Path) -> bool {
