@@ -52,12 +52,14 @@ pub(crate) fn confirm(format: Format, result: &serde_json::Value, message: &str)
     print(format, result, String::new)
 }
 
-/// Formats labeled lines, omitting those with an empty value. Control characters are escaped.
+/// Formats labeled lines, omitting those with an empty value. Control characters are escaped. The later lines of a
+/// value, such as a traceback, are marked, so that none can pass for a field.
 pub(crate) fn format_fields(fields: &[(&str, String)]) -> String {
-    let fields = fields.iter().filter(|(_, value)| !value.is_empty());
-    fields
-        .map(|(label, value)| format!("{label:<10} {}\n", tepui_proto::text::escape_control(value)))
-        .collect()
+    let format_field = |(label, value): &(&str, String)| {
+        let lines = Vec::from_iter(value.lines().map(tepui_proto::text::escape_control));
+        format!("{label:<10} {}\n", lines.join("\n           | "))
+    };
+    fields.iter().filter(|(_, value)| !value.is_empty()).map(format_field).collect()
 }
 
 /// Prints text with a final newline. Unlike `println!`, it does not panic on a closed pipe.
@@ -127,6 +129,12 @@ pub(crate) fn megabytes(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_field_keeps_its_lines_but_cannot_forge_another() {
+        let text = format_fields(&[("why", "KeyError\nfix\x1b[2J\r!".to_owned()), ("run", String::new())]);
+        assert_eq!(text, "why        KeyError\n           | fix\\u{1b}[2J\\r!\n");
+    }
 
     #[test]
     fn quantities_are_short_and_exact() {

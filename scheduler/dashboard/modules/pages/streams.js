@@ -124,7 +124,7 @@ function sampleTable({ samples, late_records, bad_records }) {
   return card("Samples", table("samples", samples, (sample) => `${sample.kind} ${sample.batch}`, [
     ["Kind", (sample) => badge(sample.kind), { kind: "narrow" }],
     ["Batch", (sample) => sample.batch, { kind: "narrow" }],
-    ["Reason", (sample) => sample.reason, { kind: "text" }],
+    ["Reason", (sample) => paragraph(sample.reason), { kind: "text" }],
     ["Record", (sample) => code(sample.record), { kind: "text" }],
   ]), h("span.muted", {}, `${format.number(late_records)} late and ${format.number(bad_records)} bad in total`));
 }
