@@ -28,6 +28,6 @@ pub(crate) use aggregate::{Aggregator, CodedColumns, GroupCache, Observed, water
 pub(crate) use deduplicate::{Deduplicator, Duplicates, NumberedKey, RowReader, SeenKey, SeenKeys, pack_row};
 pub(crate) use groups::{GroupId, GroupLayout, GroupTable, StoredGroup, merge_sorted};
 pub(crate) use output::{BadGroup, GroupOutput};
-pub(crate) use pipeline::{LookupRows, MAX_SPLIT_BYTES, OperatorError, Pipeline};
+pub(crate) use pipeline::{LookupRows, MAX_SPLIT_BYTES, OperatorError, Pipeline, memory_bytes};
 pub(crate) use sliding_windows::count_groups_per_row;
 pub(crate) use stateful::StatefulOperators;

@@ -161,11 +161,12 @@ impl<T: LookupRows> Pipeline<T> {
         (0..self.steps.len()).filter(|index| matches!(self.steps[*index], Step::Python)).collect()
     }
 
-    /// Like [`Self::apply`], for a row that the Python function at `step` has returned.
+    /// Like [`Self::apply`], for a row that the Python function at `step` has returned. It follows the `kept` columns.
     pub(crate) fn resume(
         &self,
         step: usize,
         call: &Call,
+        kept: &[Value],
         mut row: Vec<Value>,
         rows: &mut Vec<Vec<Value>>,
         bytes_left: &mut usize,
@@ -173,6 +174,8 @@ impl<T: LookupRows> Pipeline<T> {
         round_tiny_floats(&mut row, &call.columns, &self.zeroed);
         let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
         *bytes_left = left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
+
+        row.splice(..0, kept.iter().cloned());
         run_steps(&self.steps[step + 1..], &mut row, rows, bytes_left, &self.zeroed)
     }
 }
@@ -354,7 +357,7 @@ pub(super) fn locate_precisely(columns: &[Column], precise_inputs: &[String], na
 }
 
 /// Returns a lower bound on the memory that a value occupies, in bytes.
-fn memory_bytes(value: &Value) -> usize {
+pub(crate) fn memory_bytes(value: &Value) -> usize {
     size_of::<Value>() + if let Value::Text(text) | Value::Json(text) = value { text.len() } else { 0 }
 }
 

@@ -120,8 +120,8 @@ impl Job {
                     let outputs = unnest.list_outputs();
                     computed.retain(|(name, _)| find(&outputs, name).is_none());
                 }
-                Operator::Call(_) => computed.clear(),
-                Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
+                Operator::Call(call) if call.replaces_record() => computed.clear(),
+                Operator::Call(_) | Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
             }
             operator.apply_schema(&mut columns);
         }
@@ -164,7 +164,10 @@ impl Job {
                 Operator::Split(split) => split.column == name,
                 Operator::Join(join) => join.list_inputs(&columns).contains(&name),
                 Operator::Project(projections) => return projections.iter().any(|own| own.input == name),
-                Operator::Call(_) => true,
+                Operator::Call(call) => call
+                    .arguments
+                    .as_ref()
+                    .is_none_or(|own| own.list_read_columns().any(|input| input == column)),
             };
             if is_read {
                 return true;

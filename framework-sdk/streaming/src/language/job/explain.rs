@@ -137,7 +137,8 @@ impl Job {
             }
             Operator::Call(call) => {
                 let returned = describe_columns(&call.columns);
-                ("call", format!("user-defined function {}, returns {returned}", call.function))
+                let verb = if call.replaces_record() { "returns" } else { "appends" };
+                ("call", format!("user-defined function {}, {verb} {returned}", call.function))
             }
             Operator::Project(projections) => {
                 let describe = |Projection { input, output, size, .. }: &Projection| {

@@ -222,7 +222,9 @@ impl Job {
     /// Returns whether nothing but time and predictable memory limits the size of a batch.
     pub(crate) fn can_grow_batches(&self) -> bool {
         let source = &self.source;
-        let is_unbounded = |operator: &Operator| operator.fans_out() || matches!(operator, Operator::Join(_));
+        let is_unbounded = |operator: &Operator| {
+            operator.fans_out() || matches!(operator, Operator::Join(_) | Operator::Call(_))
+        };
         // Other sinks take a batch in one request or transaction.
         self.sink.writes_files()
         // Messages are planned without their sizes, or held in memory one by one.
@@ -334,7 +336,8 @@ pub enum Operator {
 impl Operator {
     /// Returns whether one record can become several.
     pub(crate) fn fans_out(&self) -> bool {
-        matches!(self, Self::Split(_) | Self::Call(_) | Self::Unnest(_))
+        matches!(self, Self::Split(_) | Self::Unnest(_))
+            || matches!(self, Self::Call(call) if call.replaces_record())
             || matches!(self, Self::Join(join) if join.fans_out())
     }
 
@@ -357,7 +360,8 @@ impl Operator {
                 }
             }
             Self::Unnest(unnest) => unnest.apply_schema(columns),
-            Self::Call(call) => columns.clone_from(&call.columns),
+            Self::Call(call) if call.replaces_record() => columns.clone_from(&call.columns),
+            Self::Call(call) => columns.extend_from_slice(&call.columns),
             Self::Project(projections) => *columns = projections.iter().map(|p| p.output.clone()).collect(),
             Self::Join(join) => columns.extend(join.list_outputs()),
         }

@@ -66,6 +66,8 @@ enum Step<'a> {
     Split(&'a str, &'a str, Option<&'a str>),
     /// Function name and output columns. The implementation may change.
     Call(&'a str, &'a [Column]),
+    /// Likewise, for a function that computes a column.
+    ScalarCall(&'a str, &'a [Column], &'a super::Arguments),
     Project(&'a [Projection]),
     Unnest(&'a super::Unnest),
     /// Stream column, table key and table columns. The table's file may change.
@@ -189,7 +191,10 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
                 Operator::Map(column, term) => Step::Map(column, term),
                 Operator::Split(split) => Step::Split(&split.column, &split.into, split.separator.as_deref()),
                 Operator::Unnest(unnest) => Step::Unnest(unnest),
-                Operator::Call(call) => Step::Call(&call.function, &call.columns),
+                Operator::Call(call) => match &call.arguments {
+                    None => Step::Call(&call.function, &call.columns),
+                    Some(arguments) => Step::ScalarCall(&call.function, &call.columns, arguments),
+                },
                 Operator::Project(projections) => Step::Project(projections),
                 Operator::Join(join) => describe_join(join),
             })

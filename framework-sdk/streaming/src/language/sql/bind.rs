@@ -363,6 +363,9 @@ impl<'a> Binder<'a> {
                 .or_else(|error| is_clock.then(|| Scalar::call(&name, Vec::new())).ok_or(error));
         }
 
+        if let Some(call) = self.try_bind_python_call(function, &name)? {
+            return Ok(call);
+        }
         if let Some(aggregate) = self.try_bind_aggregate(function, &name)? {
             return Ok(aggregate);
         }

@@ -29,6 +29,8 @@ pub(super) struct Scalar {
 pub(super) enum Node {
     /// Index of a field.
     Field(usize),
+    /// A job column that no field stands for.
+    Column(String),
     Null,
     Bool(bool),
     Number(String),
@@ -82,6 +84,8 @@ pub(super) enum Node {
     },
     TryCast(CastTarget),
     Function(String),
+    /// A Python function, and the type of its result.
+    Python(String, value::Type),
     Aggregate(&'static str),
     /// A function that makes windows in `GROUP BY`. Only `date_bin` has a value elsewhere.
     Window(&'static str),
@@ -238,6 +242,7 @@ impl Scalar {
 
         let text = match &self.node {
             Node::Field(index) => render_name(fields[*index].job_column()?),
+            Node::Column(name) => render_name(name),
             Node::Null => render_constant("null", fields)?,
             Node::Bool(value) => render_constant(&value.to_string(), fields)?,
             Node::Number(number) => number.clone(),
@@ -267,6 +272,13 @@ impl Scalar {
             Node::Cast { to, .. } => format!("cast({} as {to})", parts[0]),
             Node::TryCast(to) => format!("try_cast({} as {to})", parts[0]),
             Node::Function(name) => format!("{name}({})", parts.join(", ")),
+            Node::Python(name, _) => {
+                return Err(unsupported(
+                    name,
+                    "a Python function runs on the stream's records, before grouping, ranking and sorting, and \
+                     before or after a join; call it in a subquery or in WHERE, or repeat the call in GROUP BY",
+                ));
+            }
             Node::Aggregate(name) => {
                 return Err(unsupported(
                     name,

@@ -45,6 +45,7 @@ impl<'a> Planner<'a> {
 
     fn plan_joins(&mut self, table: &TableWithJoins) -> Result<Relation, JobError> {
         let mut relation = self.plan_table(&table.relation)?;
+        relation.result_types.clone_from(self.options.result_types);
         relation.has_zone = self.options.has_zone;
         relation.declared_zone = self.options.declared_zone.cloned();
         if self.options.has_zone {

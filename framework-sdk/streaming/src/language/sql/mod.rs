@@ -18,7 +18,7 @@
 //! order.rs       ORDER BY, LIMIT and OFFSET
 //! output.rs      the queries that follow an aggregation or a sort
 //! names.rs       the names of columns without AS
-//! relation.rs    the operators so far, and the columns in scope
+//! relation.rs    the operators so far, the columns in scope, and calls of Python functions
 //! bind.rs        SQL expression → Scalar, with names resolved
 //! sql_type.rs    local times and arrays, which a job has no types for
 //! unnest.rs      functions that return a row for each element of an array
@@ -59,7 +59,7 @@ use std::fmt::Display;
 use toml::{Table, Value};
 
 use self::statement::{JsonCast, Options, foreign};
-use crate::language::job::{Inputs, Job, JobError, Problem};
+use crate::language::job::{Inputs, Job, JobError, Problem, PythonModule};
 use crate::language::time::Zone;
 use crate::language::value::Type;
 
@@ -99,8 +99,14 @@ pub fn job(text: &str) -> Result<Job, JobError> {
 fn build_job(description: Table, sql: &str, inputs: &Inputs, json_cast: JsonCast) -> Result<Job, JobError> {
     let declared_zone = description.get("zone").and_then(Value::as_str).and_then(Zone::from_name);
     let declared_zone = declared_zone.as_ref().filter(|zone| !zone.is_utc());
-    let options =
-        Options { json_cast, has_zone: declared_zone.is_some(), declared_zone, emits_changes: false };
+    let result_types = &PythonModule::read_result_types(&description)?;
+    let options = Options {
+        json_cast,
+        has_zone: declared_zone.is_some(),
+        declared_zone,
+        emits_changes: false,
+        result_types,
+    };
 
     // The zone may be that of the statement's window, and is then known only after a translation.
     let job = translate_job(description.clone(), sql, inputs, options)?;

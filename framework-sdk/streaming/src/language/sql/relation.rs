@@ -1,9 +1,13 @@
 //! Relations: the job operators that compute a part of a statement, and the names by which SQL refers to their output.
 
+mod calls;
+
 use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
+use self::calls::KnownCall;
+pub(super) use self::calls::ResultTypes;
 use super::bound_expr::{CONSTANTS, Node, Scalar};
 use super::literal::Interval;
 use super::output::Output;
@@ -37,6 +41,9 @@ pub(super) struct Relation {
     pub(super) source_zone: Option<Zone>,
     /// Set after an aggregation or a sort. It then holds the whole job, and the fields are its expressions.
     pub(super) output: Option<Box<Output>>,
+    pub(super) result_types: ResultTypes,
+    /// Forgotten when a column may have changed.
+    known_calls: Vec<KnownCall>,
 }
 
 /// A column as SQL sees it.
@@ -128,11 +135,18 @@ impl Relation {
     }
 
     pub(super) fn filter(&mut self, condition: &Scalar) -> Result<(), JobError> {
-        match &mut self.output {
-            Some(output) => output.filter(condition),
-            None => self
-                .push_operator(build_table([("filter", condition.render_predicate(&self.fields)?.into())])),
+        if let Some(output) = &mut self.output {
+            return output.filter(condition);
         }
+
+        // A function then gets only the records that have passed the conditions before it.
+        let parts =
+            if condition.calls_python() { condition.list_conjuncts() } else { vec![condition.clone()] };
+        for part in parts {
+            let text = self.expand_calls(&part, &[])?.render_predicate(&self.fields)?;
+            self.push_operator(build_table([("filter", text.into())]))?;
+        }
+        Ok(())
     }
 
     pub(super) fn push_operator(&mut self, operator: Table) -> Result<(), JobError> {
@@ -147,6 +161,9 @@ impl Relation {
             return Err(invalid(format!(
                 "the statement has more than {MAX_OPERATORS} computed columns, filters and joins; split the job"
             )));
+        }
+        if !["filter", "map", "arguments"].iter().any(|key| operator.contains_key(*key)) {
+            self.known_calls.clear();
         }
         self.operators.push(operator.into());
         Ok(())
@@ -224,6 +241,7 @@ impl Relation {
             matches!(
                 node,
                 Node::Aggregate(_)
+                    | Node::Python(..)
                     | Node::RowNumber(_)
                     | Node::WindowBound(_)
                     | Node::Window("hop" | "session")
@@ -244,11 +262,12 @@ impl Relation {
             .map_err(|error| unsupported(&text, error))
     }
 
-    /// Replaces the aggregates and window bounds in `value` by new columns of their types.
+    /// Replaces the aggregates, window bounds and Python calls in `value` by new columns of their types.
     fn replace_group_values(&mut self, value: &Scalar) -> Result<Scalar, JobError> {
         let kind = match &value.node {
             Node::WindowBound(_) | Node::Window("hop" | "session") => Type::Time,
             Node::RowNumber(_) => Type::Int,
+            Node::Python(_, kind) => *kind,
             Node::Aggregate(name) => {
                 let input = value.operands.first().map_or(Ok(Type::Int), |input| self.infer_type(input))?;
                 let function =
@@ -263,7 +282,11 @@ impl Relation {
             }
         };
 
-        let name = if let Node::Aggregate(name) = value.node { name } else { "window" };
+        let name = match &value.node {
+            Node::Aggregate(name) => name,
+            Node::Python(name, _) => name.as_str(),
+            _ => "window",
+        };
         self.add_column(&make_unique(name, |name| self.has_column(name)), kind);
         Ok(Node::Field(self.fields.len() - 1).into())
     }
@@ -279,6 +302,7 @@ impl Relation {
 
     /// Computes a value into a job column, which it adds or replaces.
     pub(super) fn push_map(&mut self, name: &str, value: &Scalar) -> Result<(), JobError> {
+        let value = &self.expand_calls(value, &[])?;
         let kind = self.infer_type(value)?;
         self.push_operator(build_table([
             ("map", value.render_value(&self.fields)?.into()),
@@ -286,7 +310,10 @@ impl Relation {
         ]))?;
 
         match self.columns.iter_mut().find(|column| column.name == name) {
-            Some(column) => column.kind = kind,
+            Some(column) => {
+                column.kind = kind;
+                self.known_calls.clear();
+            }
             None => self.columns.push(Column { name: name.to_owned(), kind }),
         }
         Ok(())

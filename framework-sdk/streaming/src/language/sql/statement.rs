@@ -13,6 +13,7 @@ use toml::Table;
 
 use super::invalid;
 use super::query::Planner;
+use super::relation::ResultTypes;
 use crate::language::job::{Inputs, JobError, PatternBudget};
 use crate::language::time::Zone;
 
@@ -67,6 +68,8 @@ pub(super) struct Options<'a> {
     pub(super) declared_zone: Option<&'a Zone>,
     /// The statement ends with `EMIT CHANGES`. Only [`translate`] sets it.
     pub(super) emits_changes: bool,
+    /// The key `python.functions`.
+    pub(super) result_types: &'a ResultTypes,
 }
 
 /// Returns the job keys that `sql` stands for.

@@ -227,7 +227,7 @@ impl Relation {
         position: Option<&str>,
         keep_empty: bool,
     ) -> Result<Vec<String>, JobError> {
-        let text = array.render_value(&self.fields)?;
+        let text = self.expand_calls(array, &[])?.render_value(&self.fields)?;
         parse_array(&text, &self.columns, &Context::default()).map_err(|error| unsupported(&text, error))?;
         let mut operator = build_table([("unnest", text.into())]);
         if let Some(kind) = kind {

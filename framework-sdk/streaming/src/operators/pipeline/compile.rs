@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::{Form, JoinStep, Projected, Step, UnnestStep, index_of};
 use crate::language::job::dataflow::ProjectedValue;
 use crate::language::job::expr::cast::Conversion;
-use crate::language::job::{Correction, Job, Join, Operator, Projection, Term, Unnest};
+use crate::language::job::{Call, Correction, Job, Join, Operator, Projection, Term, Unnest};
 use crate::language::value::{Column, Type, Value};
 
 pub(super) fn compile<T>(job: &Job, create_table: &dyn Fn(&Join) -> T) -> Vec<Step<T>> {
@@ -53,6 +53,14 @@ impl<T> Compiler<'_, T> {
                 Step::Split(index_of(&self.columns, &split.column), split.separator.clone())
             }
             Operator::Unnest(unnest) => Step::Unnest(Box::new(self.compile_unnest(index, unnest))),
+            Operator::Call(Call { arguments: Some(arguments), .. }) => {
+                for input in &arguments.inputs {
+                    // A later expression may still ask for all digits of a copy.
+                    self.carried.extend(self.origins[*input]);
+                    self.store(*input);
+                }
+                Step::Python
+            }
             Operator::Call(call) => {
                 (0..self.columns.len()).for_each(|column| self.store(column));
                 self.origins.clear();

@@ -22,8 +22,10 @@ impl SlotRunner {
     ) -> Result<u64, SlotFailure> {
         let source = &self.job.source;
         // A job with a filter may remove total rows itself.
-        let has_filter =
-            self.job.operators.iter().any(|op| matches!(op, Operator::Filter(_) | Operator::Call(_)));
+        let has_filter = self.job.operators.iter().any(|operator| match operator {
+            Operator::Call(call) => call.replaces_record(),
+            other => matches!(other, Operator::Filter(_)),
+        });
         let rejects_totals = self.job.rules.applies(Correction::TotalRows) && !has_filter;
         let mut decoder = RecordDecoder::new(source, &range.file, content).with_total_check(rejects_totals);
         let fail =

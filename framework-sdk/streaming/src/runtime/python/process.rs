@@ -83,6 +83,7 @@ impl PythonProcess {
             .arg(&module.path)
             .env("TEPUI_PYTHON_WORKER", WORKER_SCRIPT)
             // `hash()`, the order of a set and the encoding of files must be the same in every attempt at a slot.
+            // Before Python 3.12, the seed does not cover `None`; see `replace_none` in the script.
             .envs([("PYTHONHASHSEED", "0"), ("PYTHONUTF8", "1")])
             .stdin(OwnedFd::from(child_end))
             // Standard output may be the job's sink.

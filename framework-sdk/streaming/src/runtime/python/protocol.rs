@@ -2,9 +2,11 @@
 //! Python parses and writes thousands of them in one call, and no name is repeated.
 //!
 //! ```text
-//! setup     {"operators": [{"function", "inputs", "outputs"}], …}  →  null, or why the file did not load
+//! setup     {"operators": [{"function", "inputs", "outputs", …}], …}  →  null, or why the file did not load
 //! request   [operator, column, …]  →  [[rows of each input], {"input": error}, [column, …]]
 //! ```
+//!
+//! The first column for a function with arguments says whether to call it.
 //!
 //! A response may cover only the first inputs of its request. The others are then sent again.
 
@@ -16,7 +18,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value as Json, json};
 
 use super::PythonError;
-use crate::language::job::{Call, CallError};
+use crate::language::job::{Arguments, Call, CallError};
 use crate::language::value::{Column, Type, Value, write_json_string};
 use crate::runtime::program::json_to_value;
 
@@ -27,9 +29,19 @@ pub(super) fn declare_operator(call: &Call, inputs: &[Column]) -> Json {
         json!({ "name": name, "kind": type_name, "places": kind.places() })
     };
 
-    let inputs: Vec<Json> = inputs.iter().map(declare).collect();
+    let inputs: Vec<Json> = match &call.arguments {
+        None => inputs.iter().map(declare).collect(),
+        Some(arguments) => {
+            let condition = Column { name: String::new(), kind: Type::Bool };
+            [&condition]
+                .into_iter()
+                .chain(arguments.inputs.iter().map(|index| &inputs[*index]))
+                .map(declare)
+                .collect()
+        }
+    };
     let outputs: Vec<Json> = call.columns.iter().map(declare).collect();
-    json!({ "function": call.function, "inputs": inputs, "outputs": outputs })
+    json!({ "function": call.function, "inputs": inputs, "outputs": outputs, "is_scalar": !call.replaces_record() })
 }
 
 /// Encoded rows, any range of which can be sent.
@@ -53,6 +65,15 @@ impl RequestRows {
             write_value(value, &mut column.text);
             column.text.push(',');
         }
+    }
+
+    pub(crate) fn push_arguments(&mut self, arguments: &Arguments, row: &[Value]) {
+        let is_called = arguments.condition.is_none_or(|index| row[index] == Value::Bool(true));
+        let mut values = vec![Value::Bool(is_called)];
+        values.extend(
+            arguments.inputs.iter().map(|index| if is_called { row[*index].clone() } else { Value::Null }),
+        );
+        self.push(&values);
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -122,13 +143,19 @@ impl<'a> Response<'a> {
 fn read_value(text: &str, kind: Type) -> Option<Value> {
     match kind {
         _ if text == "null" => Some(Value::Null),
-        Type::Int => text.parse().ok().map(Value::Int),
+        Type::Int => text.parse().ok().or_else(|| read_whole_float(text)).map(Value::Int),
         Type::Text => serde_json::from_str(text).ok().map(Value::Text),
         Type::Json => Value::parse_json(&serde_json::from_str::<String>(text).ok()?),
         // As a JSON number, a large integer would lose digits.
         _ if kind.is_decimal() && text.parse::<i128>().is_ok() => json_to_value(text.into(), kind),
         _ => json_to_value(serde_json::from_str(text).ok()?, kind),
     }
+}
+
+/// Reads a float such as `3.0`, which pandas makes of an integer beside a null. A large one may have lost digits.
+fn read_whole_float(text: &str) -> Option<i64> {
+    let number: i64 = text.strip_suffix(".0")?.parse().ok()?;
+    (number.unsigned_abs() < 1 << f64::MANTISSA_DIGITS).then_some(number)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Tests of Python functions in local runs, with the host's interpreter.
 
+mod pandas;
+mod sql;
+
 use std::fs;
 
 use bytes::Bytes;
@@ -171,6 +174,14 @@ async fn parquet_rows_reach_a_function_and_hashes_are_repeatable() {
 }
 
 #[tokio::test]
+async fn a_null_has_the_hash_that_python_3_12_gives_it() {
+    let code = "def f(r):\n    return {'n': hash((1, (None,))) - hash((1, (0xFCA86420,))) + hash(None)}";
+    let Some(fixture) = Fixture::new(code, 1) else { return };
+    Box::pin(run(&fixture.job(&[]))).await.unwrap();
+    assert_eq!(fixture.read_rows(), ["4238894112"]);
+}
+
+#[tokio::test]
 async fn a_crash_or_a_hang_is_retried_a_few_times_and_then_names_its_record() {
     for (fault, timeout, cause) in
         [("os._exit(3)", "'2m'", "exit status: 3"), ("time.sleep(600)", "'1s'", "did not return within 1s")]
@@ -190,6 +201,7 @@ async fn a_crash_or_a_hang_is_retried_a_few_times_and_then_names_its_record() {
 async fn a_file_that_cannot_run_stops_the_job_with_the_cause() {
     for (code, interpreter, cause) in [
         ("def f(r)", "'python3'", "failed to load f.py: SyntaxError"),
+        ("import rules", "'python3'", "list your own modules and packages in `python.files`"),
         ("def g(r): pass", "'python3'", "it has no function `f`, only `g`"),
         ("async def f(r): pass", "'python3'", "`f` is async"),
         ("", "'./missing'", "install it, or set `python.interpreter`"),
@@ -215,12 +227,26 @@ fn a_receiver_refuses_the_first_record_that_would_stop_the_job() {
 
 #[test]
 fn invalid_settings_name_their_keys() {
+    let call =
+        |keys: &str| format!("v = [{{ call = 'f', {keys} }}]").parse::<toml::Table>().unwrap()["v"].clone();
     for (key, value, problem) in [
         ("python.path", toml::Value::from("f.ipynb"), "python.path: must name a `.py` file"),
         ("python.files", vec!["../g.py"].into(), "python.files: "),
         ("python.image_secret", "login".into(), "python.image_secret: needs `image`"),
         ("operators", toml::Value::Array(Vec::new()), "python: no operator calls a function"),
         ("binary", "file:///program".into(), "python: cannot be combined with `binary`"),
+        ("python.functions.f", "str".into(), "python.functions.f: unknown type `str`"),
+        (
+            "operators",
+            call("arguments = ['m'], columns.a = 'int'"),
+            "operators[0].arguments: unknown column `m`",
+        ),
+        ("operators", call("arguments = [], columns.n = 'int'"), "operators[0].columns: with `arguments`"),
+        (
+            "operators",
+            call("arguments = [], only_if = 'n', columns.a = 'int'"),
+            "operators[0].only_if: must name",
+        ),
     ] {
         let error = Job::from_toml_str(&edit(JOB, &[(key, value)]).unwrap()).unwrap_err().to_string();
         assert!(error.starts_with(problem), "{error}");

@@ -18,6 +18,7 @@ import traceback
 from collections.abc import Callable
 from datetime import date, datetime, timedelta, timezone
 from decimal import ROUND_HALF_UP, Context, Decimal
+from itertools import groupby
 from operator import itemgetter
 from time import monotonic
 from types import ModuleType
@@ -30,13 +31,21 @@ MAX_RESPONSE_VALUES = 1 << 15
 MAX_RECORD_VALUES = 1 << 18
 MAX_SUMMARY_CHARS = 300
 MAX_TRACEBACK_CHARS = 1700
+MAX_SOURCE_CHARS = 120
+MAX_CAUSES = 3
 MAX_DECIMAL_DIGITS = 38
 # The flags of a code object that `async def` sets.
 ASYNC_FLAGS = 0x280
+NONE_HASH = 0xFCA86420
+
+# The user's file. Its path is resolved before the working directory changes.
+DIRECTORY, FILE_NAME = os.path.split(os.path.abspath(sys.argv[-1]))
+IMPORT_ADVICE = "; list your own modules and packages in `python.files`, and install others for `python.interpreter`"
 
 ENCODING_ERRORS = (TypeError, ValueError, ArithmeticError, RecursionError)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+DAY = timedelta(days=1)
 MILLISECOND = timedelta(milliseconds=1)
 MICROSECOND = timedelta(microseconds=1)
 ROUNDING = Context(prec=80, rounding=ROUND_HALF_UP)
@@ -54,19 +63,54 @@ class ContractError(Exception):
 
 
 def describe(error: BaseException) -> str:
-    """Returns the exception, and then the traceback without this script. A status shows only the beginning."""
+    """Returns the exception, and then those that caused it. The most useful lines come first, as a status is short."""
     if isinstance(error, ContractError):
-        text = str(error)[:MAX_TRACEBACK_CHARS]
+        lines = [str(error)]
     else:
-        frames = error.__traceback__
-        while frames and frames.tb_frame.f_globals is globals():
-            frames = frames.tb_next
+        lines = format_exception(error)
+        for _ in range(MAX_CAUSES):
+            cause = error.__cause__ if error.__suppress_context__ else error.__context__
+            if cause is None:
+                break
+            summary, *rest = format_exception(cause)
+            lines += [f"Caused by {summary}", *rest]
+            error = cause
+    return "\n".join(lines)[:MAX_TRACEBACK_CHARS].encode(errors="backslashreplace").decode()
 
-        summary = traceback.format_exception_only(type(error), error)[-1 if isinstance(error, SyntaxError) else 0]
-        parts = traceback.format_exception(type(error), error, frames)
-        trace = "\n".join(part.rstrip()[: 2 * MAX_SUMMARY_CHARS] for part in parts)
-        text = f"{summary.strip()[:MAX_SUMMARY_CHARS]}\n{trace[-MAX_TRACEBACK_CHARS:]}"
-    return text.encode(errors="backslashreplace").decode()
+
+def format_exception(error: BaseException) -> list[str]:
+    """Returns a summary, the traceback, and the rest of the message. Only the user's own frames are shown in full."""
+    report = traceback.TracebackException.from_exception(error)
+    frames = [frame for frame in reversed(report.stack) if frame.filename != describe.__code__.co_filename]
+    report.stack.clear()
+    details = "".join(report.format(chain=False)).splitlines()
+
+    # The place of a syntax error precedes its message, and the members of a group are indented.
+    summary = next(line for line in "".join(report.format_exception_only()).splitlines() if not line.startswith(" "))
+    lines = [summary[:MAX_SUMMARY_CHARS] + (IMPORT_ADVICE if isinstance(error, ModuleNotFoundError) else "")]
+    if frames:
+        lines.append("Traceback (most recent call first):")
+
+    for is_own, group in groupby(frames, is_own_frame):
+        adjacent = list(group)
+        if is_own:
+            for frame in adjacent:
+                lines += [f"  {locate_frame(frame)}", f"    {(frame.line or '')[:MAX_SOURCE_CHARS]}"]
+        else:
+            others = f", and {len(adjacent) - 1} more in libraries" if len(adjacent) > 1 else ""
+            lines.append(f"  {locate_frame(adjacent[0])}{others}")
+    return lines + [line[:MAX_SUMMARY_CHARS] for line in details if line != summary]
+
+
+def is_own_frame(frame: traceback.FrameSummary) -> bool:
+    path = frame.filename
+    return path == FILE_NAME or (path.startswith(f"{DIRECTORY}/") and "-packages/" not in path[len(DIRECTORY) :])
+
+
+def locate_frame(frame: traceback.FrameSummary) -> str:
+    """Leaves out the directories of the sandbox and of installed packages, which are long and differ between hosts."""
+    path = frame.filename.rpartition(f"{DIRECTORY}/")[2].rpartition("-packages/")[2]
+    return f'File "{path}", line {frame.lineno}, in {frame.name}'
 
 
 class Column:
@@ -92,6 +136,8 @@ class Column:
 
     def convert(self, value: Any) -> Any:
         """Returns the JSON form of a value that has none of its own."""
+        if is_missing(value):
+            return None
         if isinstance(value, datetime):
             if value.utcoffset() is None:
                 raise ValueError("the datetime has no time zone; set its `tzinfo`")
@@ -102,9 +148,10 @@ class Column:
         elif isinstance(value, date) and self.kind in ("date", "json"):
             return value.isoformat()
         elif isinstance(value, timedelta) and self.kind == "interval":
-            size = abs(value)
-            sign = "-" if value.days < 0 else ""
-            return f"{sign}{size.days} days {sign}{size - timedelta(size.days)}"
+            # A subclass, such as that of pandas, may have a text form of its own.
+            days, microseconds = divmod(abs(value) // MICROSECOND, DAY // MICROSECOND)
+            sign = "-" if value < timedelta(0) else ""
+            return f"{sign}{days} days {sign}{MICROSECOND * microseconds}"
         elif isinstance(value, Decimal) and self.kind in ("decimal", "float"):
             if not value.is_finite():
                 return None
@@ -116,7 +163,20 @@ class Column:
         elif type(value).__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufU":
             plain = value.tolist()
             return None if is_non_finite(plain) else plain
+        elif type(value).__module__ == "numpy" and type(value).__name__ in ("datetime64", "timedelta64"):
+            # In a unit below a microsecond, the item is a plain number. So is that of months, and of too many days.
+            plain = (value.astype(f"{value.dtype.kind}8[us]") if value.dtype.name.endswith("ns]") else value).item()
+            if not isinstance(plain, int):
+                return self.convert(plain)
         raise TypeError(f"a {type(value).__name__} is not a valid {self.kind}")
+
+    def write_document(self, value: Any) -> str:
+        try:
+            return self.encode_document(value)
+        except ValueError:
+            # JSON has neither NaN nor infinities. Any other cause of the error raises it again.
+            text = json.dumps(value, default=self.convert)
+            return self.encode_document(json.loads(text, parse_constant=lambda _: None))
 
     def write(self, values: list[Any], counts: list[int], errors: dict[int, str]) -> str:
         try:
@@ -133,6 +193,14 @@ class Column:
                 errors.setdefault(index, describe(ContractError(f"column `{self.name}`: {error}")))
                 texts.append("null")
         return f"[{','.join(texts)}]"
+
+
+def is_missing(value: Any) -> bool:
+    """Returns whether it is a null of pandas or NumPy, without importing either."""
+    name = type(value).__name__
+    if name in ("datetime64", "timedelta64"):
+        return value.item() is None
+    return name in ("NAType", "NaTType", "MaskedConstant")
 
 
 def is_non_finite(value: Any) -> bool:
@@ -160,6 +228,11 @@ class Operator:
         self.names = dict.fromkeys(names).keys()
         self.documents = [index for index, column in enumerate(self.outputs) if column.kind == "json"]
         self.select: Any = itemgetter(*names) if len(names) > 1 else lambda row: (row[names[0]],)
+
+        if declaration["is_scalar"]:
+            function = self.function
+            self.build_record = lambda is_called, *arguments: arguments if is_called else None
+            self.function = lambda arguments: {names[0]: None if arguments is None else function(*arguments)}
 
     def respond(self, columns: list[list[Any]]) -> str:
         errors: dict[int, str] = {}
@@ -237,7 +310,7 @@ class Operator:
         values = list(map(row.get, self.names))
         for index in self.documents:
             try:
-                values[index] = self.outputs[index].encode_document(values[index])
+                values[index] = self.outputs[index].write_document(values[index])
             except ENCODING_ERRORS as error:
                 raise ContractError(f"column `{self.outputs[index].name}`: {error}") from None
         return values
@@ -254,18 +327,29 @@ def find_function(module: ModuleType, name: str) -> Any:
     return function
 
 
-def load_module(path: str) -> ModuleType:
-    """Runs the file in its directory, so that it finds the same files in a local run and in a sandbox."""
-    directory, file_name = os.path.split(os.path.abspath(path))
-    os.chdir(directory)
-    sys.path.insert(0, directory)
+def replace_none(value: Any) -> Any:
+    """Returns a value that has the hash which Python 3.12 gives this one. Before that, `None` hashes by its address."""
+    if type(value).__hash__ is tuple.__hash__:
+        return tuple(map(replace_none, value))
+    if type(value).__hash__ is frozenset.__hash__:
+        return frozenset(map(replace_none, value))
+    return NONE_HASH if value is None else value
 
-    name = os.path.splitext(file_name)[0]
+
+def load_module() -> ModuleType:
+    """Runs the file in its directory, so that it finds the same files in a local run and in a sandbox."""
+    sys.argv.pop()
+    os.chdir(DIRECTORY)
+    sys.path.insert(0, DIRECTORY)
+
+    name = os.path.splitext(FILE_NAME)[0]
     module = ModuleType(f"tepui_{name}" if name in sys.modules else name)
-    module.__file__ = os.path.join(directory, file_name)
+    module.__file__ = os.path.join(DIRECTORY, FILE_NAME)
+    if hash(None) != NONE_HASH:
+        vars(module)["hash"] = lambda value: hash(replace_none(value))
     sys.modules[module.__name__] = module
-    with open(file_name, "rb") as file:
-        code = compile(file.read(), file_name, "exec", dont_inherit=True)
+    with open(FILE_NAME, "rb") as file:
+        code = compile(file.read(), FILE_NAME, "exec", dont_inherit=True)
     exec(code, vars(module))
     return module
 
@@ -281,7 +365,7 @@ def serve(requests: Any, responses: Any) -> None:
     # The alarm terminates a hung process whose parent was killed.
     signal.alarm(setup["load_alarm_seconds"])
     try:
-        module = load_module(sys.argv.pop())
+        module = load_module()
         operators = [Operator(module, declaration) for declaration in setup["operators"]]
     except (Exception, SystemExit) as error:
         send(json.dumps(describe(error)))

@@ -135,7 +135,9 @@ pub(super) fn trace_origin<'a>(job: &'a Job, mut name: &'a str) -> Origin<'a> {
     for operator in job.operators.iter().rev() {
         match operator {
             Operator::Map(output, term) if output.name == name => return Origin::Computed(Some(term)),
-            Operator::Call(_) => return Origin::Computed(None),
+            Operator::Call(call) if call.replaces_record() || call.columns[0].name == name => {
+                return Origin::Computed(None);
+            }
             Operator::Project(projections) => {
                 if let Some(projection) = projections.iter().find(|each| each.output.name == name) {
                     name = &projection.input;

@@ -209,8 +209,8 @@ impl Job {
                         .filter(|each| each.output.kind == Type::Text && elements.contains(&each.input));
                     elements = copies.map(|each| each.output.name.clone()).collect();
                 }
-                Operator::Call(_) => elements.clear(),
-                Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
+                Operator::Call(call) if call.replaces_record() => elements.clear(),
+                Operator::Call(_) | Operator::Filter(_) | Operator::Split(_) | Operator::Join(_) => {}
             }
             operator.apply_schema(&mut columns);
         }

@@ -328,7 +328,7 @@ fn read_operator(
         }
         ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
         ["unnest"] => return Unnest::read(section, columns, context).map(Box::new).map(Operator::Unnest),
-        ["call"] => return Some(Operator::Call(Call::read(section, context))),
+        ["call"] => return Some(Operator::Call(Call::read(section, columns, context))),
         ["join"] => {
             return join::read_join(section, columns, tables, context)
                 .map(|join| Operator::Join(Box::new(join)));

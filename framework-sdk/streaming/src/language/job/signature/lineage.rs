@@ -6,7 +6,7 @@
 use std::fmt::Display;
 
 use super::{Fact, to_json};
-use crate::language::job::{Job, Join, Operator, Projection, SourceProperties, Taken, Term, topology};
+use crate::language::job::{Call, Job, Join, Operator, Projection, SourceProperties, Taken, Term, topology};
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
 
@@ -98,6 +98,17 @@ impl Lineage {
                 )];
                 columns.extend(unnest.position.clone().map(|name| (name, position)));
                 columns
+            }
+            Operator::Call(Call { function, columns, arguments: Some(arguments) }) => {
+                let inputs: Vec<&Fact> =
+                    arguments.inputs.iter().map(|input| &self.columns[*input].1).collect();
+                let digests: Vec<_> = inputs.iter().map(|input| &input.digest).collect();
+                let texts: Vec<&str> = inputs.iter().map(|input| input.text.as_str()).collect();
+                let condition = arguments.condition.map(|input| &self.columns[input].1.digest);
+
+                let identity = format!("scalar {function} {} {}", to_json(&digests), to_json(&condition));
+                let result = Fact::new(&identity, format!("{function}({})", texts.join(", ")));
+                columns.iter().map(|column| (column.name.clone(), convert(&result, &column.kind))).collect()
             }
             Operator::Call(call) => {
                 // A function gets all columns by name, and may read any of them.

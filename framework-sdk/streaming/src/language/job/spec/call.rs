@@ -3,11 +3,12 @@
 
 pub(crate) mod python;
 
+use serde::Serialize;
 use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_proto::artifact::URI_PREFIX;
 
 use crate::language::job::error::{JobError, Problem};
-use crate::language::job::expr::Context;
+use crate::language::job::expr::{Context, available_columns};
 use crate::language::job::parse::section::Section;
 use crate::language::job::parse::validate::{MAX_COLUMNS, read_column_type};
 use crate::language::job::{FunctionRegistry, Job, Operator};
@@ -21,20 +22,33 @@ pub(crate) const KEYS: KeyGroup = KeyGroup {
             .default_note("required with `call`")
             .about("1 to 1,024 output columns, as `{ word = \"text\" }`; output is in name order"),
         Key::text("columns.*"),
+        Key::texts("arguments", MAX_COLUMNS)
+            .default_note("the whole record")
+            .about("With `call`: columns to pass to a Python function. Its result is appended"),
+        Key::text("only_if")
+            .about("With `arguments`: a `bool` column. Unless it is true, the call is skipped"),
     ],
     includes: &[],
 };
 
-/// A `call` operator: a user-defined function that maps each record to zero or more records.
+/// A `call` operator: a user-defined function that maps each record to zero or more records, or computes a column.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub function: String,
-    /// Output columns, sorted by name. They replace all input columns.
+    /// Output columns, sorted by name. They replace all input columns, unless the function has `arguments`.
     pub columns: Vec<Column>,
+    pub(crate) arguments: Option<Arguments>,
+}
+
+/// The inputs of a function that computes one column, as indexes of columns.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Arguments {
+    pub(crate) inputs: Vec<usize>,
+    pub(crate) condition: Option<usize>,
 }
 
 impl Call {
-    pub(crate) fn read(section: &mut Section<'_>, context: &Context) -> Self {
+    pub(crate) fn read(section: &mut Section<'_>, inputs: &[Column], context: &Context) -> Self {
         let function = section.text("call");
         let columns: Vec<Column> = section.section("columns", |s| {
             let names = s.unread_keys().into_iter();
@@ -50,7 +64,44 @@ impl Call {
             let message = format!("must list 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
             section.report("columns", message);
         }
-        Self { function, columns }
+
+        let arguments = Arguments::read(section, inputs);
+        let is_new = |column: &Column| inputs.iter().all(|input| input.name != column.name);
+        if arguments.is_some() && (columns.len() > 1 || !columns.iter().all(is_new)) {
+            section
+                .report("columns", "with `arguments`, must list one column, which the input does not have");
+        }
+        Self { function, columns, arguments }
+    }
+
+    /// Returns whether the function's columns are all that is left of a record.
+    pub(crate) fn replaces_record(&self) -> bool {
+        self.arguments.is_none()
+    }
+}
+
+impl Arguments {
+    fn read(section: &mut Section<'_>, columns: &[Column]) -> Option<Self> {
+        let names = section.texts("arguments")?;
+        let condition = section.optional_text("only_if");
+        let mut find = |key: &str, name: &str| {
+            let index = columns.iter().position(|column| column.name == name);
+            if index.is_none() {
+                section.report(key, format!("unknown column `{name}`{}", available_columns(columns)));
+            }
+            index
+        };
+
+        let inputs = names.iter().filter_map(|name| find("arguments", name)).collect();
+        let condition = condition.and_then(|name| find("only_if", &name));
+        if condition.is_some_and(|index| columns[index].kind != Type::Bool) {
+            section.report("only_if", "must name a `bool` column");
+        }
+        Some(Self { inputs, condition })
+    }
+
+    pub(crate) fn list_read_columns(&self) -> impl Iterator<Item = usize> {
+        self.inputs.iter().copied().chain(self.condition)
     }
 }
 

@@ -12,9 +12,9 @@ use std::ops::Range;
 
 use super::{SlotProgress, SlotRunner};
 use crate::connectors::source::decode::Row;
-use crate::language::job::CallError;
+use crate::language::job::{Call, CallError};
 use crate::language::value::Value;
-use crate::operators::{MAX_SPLIT_BYTES, OperatorError};
+use crate::operators::{MAX_SPLIT_BYTES, OperatorError, memory_bytes};
 use crate::runtime::batch::bad_record::RecordError;
 use crate::runtime::batch::task::{SlotFailure, SlotTask};
 use crate::runtime::python::{MAX_REQUEST_ROWS, PythonError, PythonFunctions, RequestRows, Response};
@@ -63,18 +63,28 @@ struct CallQueue {
     rows: RequestRows,
     /// The number of each row's record.
     owners: Vec<usize>,
+    /// The whole rows, if the function gets only its arguments.
+    kept: Vec<Vec<Value>>,
+    kept_bytes: usize,
 }
 
 impl CallQueue {
-    fn push_all(&mut self, owner: usize, rows: &[Vec<Value>]) {
+    fn push_all(&mut self, call: &Call, owner: usize, rows: &[Vec<Value>]) {
         for row in rows {
-            self.rows.push(row);
             self.owners.push(owner);
+            let Some(arguments) = &call.arguments else {
+                self.rows.push(row);
+                continue;
+            };
+
+            self.rows.push_arguments(arguments, row);
+            self.kept_bytes += row.iter().map(memory_bytes).sum::<usize>();
+            self.kept.push(row.clone());
         }
     }
 
     fn is_full(&self) -> bool {
-        self.owners.len() >= MAX_REQUEST_ROWS || self.rows.bytes() >= MAX_QUEUE_BYTES
+        self.owners.len() >= MAX_REQUEST_ROWS || self.rows.bytes() + self.kept_bytes >= MAX_QUEUE_BYTES
     }
 }
 
@@ -167,7 +177,7 @@ where
 
         self.scratch.clear();
         self.runner.pipeline.apply(&mut row.values, &mut self.scratch).map_err(RecordError::Operator)?;
-        self.queues[0].push_all(self.settled + self.records.len(), &self.scratch);
+        self.queues[0].push_all(&self.python.calls[0], self.settled + self.records.len(), &self.scratch);
         if let Some(values) = self.scratch.pop() {
             row.values = values;
         }
@@ -190,7 +200,8 @@ where
             let response =
                 Response::parse(&text, owners.len(), python.calls[operator].columns.len()).map_err(fail)?;
 
-            self.accept(operator, owners, &response, progress)?;
+            let kept = queue.kept.get(range).unwrap_or_default();
+            self.accept(operator, owners, kept, &response, progress)?;
             start += response.counts.len();
         }
         Ok(())
@@ -200,6 +211,7 @@ where
         &mut self,
         operator: usize,
         owners: &[usize],
+        kept: &[Vec<Value>],
         response: &Response<'_>,
         progress: &mut SlotProgress,
     ) -> Result<(), SlotFailure> {
@@ -212,9 +224,10 @@ where
             }
 
             let index = owner - self.settled;
+            let kept = kept.get(input).map_or(&[][..], Vec::as_slice);
             if self.records[index].error.is_none()
                 && let Err(error) =
-                    self.resume(operator, owner, response, input, first_row..first_row + count)
+                    self.resume(operator, owner, kept, response, input, first_row..first_row + count)
             {
                 self.records[index].error = Some(Box::new(RecordError::Operator(error)));
             }
@@ -228,6 +241,7 @@ where
         &mut self,
         operator: usize,
         owner: usize,
+        kept: &[Value],
         response: &Response<'_>,
         input: usize,
         rows: Range<usize>,
@@ -244,11 +258,18 @@ where
         self.scratch.clear();
         for index in rows {
             let row = response.read_row(index, &call.columns).map_err(reject)?;
-            self.runner.pipeline.resume(self.steps[operator], call, row, &mut self.scratch, bytes_left)?;
+            self.runner.pipeline.resume(
+                self.steps[operator],
+                call,
+                kept,
+                row,
+                &mut self.scratch,
+                bytes_left,
+            )?;
         }
 
         match self.queues.get_mut(operator + 1) {
-            Some(queue) => queue.push_all(owner, &self.scratch),
+            Some(queue) => queue.push_all(&self.python.calls[operator + 1], owner, &self.scratch),
             None => self.output.append(&mut self.scratch),
         }
         Ok(())

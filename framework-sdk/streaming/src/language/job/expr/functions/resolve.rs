@@ -127,8 +127,8 @@ pub(in crate::language::job::expr) fn resolve(
     Err(ParseError(format!("expected {}, but {}", forms.collect::<Vec<_>>().join(" or "), mismatch.detail)))
 }
 
-const OWN_FUNCTION_HINT: &str =
-    "; a function of your own, in Python or Rust, needs an [[operators]] entry with `call`, and no `sql`";
+const OWN_FUNCTION_HINT: &str = "; for a function of your own, declare its result type in `python.functions` \
+    and call it in `sql`, or use a `call` operator";
 
 fn describe_unknown(name: &str) -> ParseError {
     let names =

@@ -1,21 +1,29 @@
 //! The `[python]` section: the file whose functions `call` operators name, and where it runs. Nothing here opens it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tepui_job_file::keys::{Key, KeyGroup};
 use tepui_proto::secret::validate_name;
 use tepui_sdk::artifacts::check_names;
+use toml::Table;
 
+use crate::language::job::parse::keys;
 use crate::language::job::parse::section::Section;
-use crate::language::job::parse::validate::read_path;
-use crate::language::job::{Operator, Source};
+use crate::language::job::parse::validate::{read_column_type, read_path};
+use crate::language::job::{JobError, Operator, Source};
+use crate::language::value::Type;
 
 pub(crate) const KEYS: KeyGroup = KeyGroup {
     reference: "python",
     keys: &[
         Key::path("path").required().about("The `.py` file with the functions. A submission uploads it"),
-        Key::texts("files", 32).about("Modules and data to upload with it, relative to its directory"),
+        Key::texts("files", 32)
+            .about("Modules, packages and data to upload with it, relative to its directory"),
+        Key::table("functions")
+            .about("Result types of the functions in SQL expressions, as `{ slug = \"text\" }`"),
+        Key::text("functions.*"),
         Key::text("interpreter").default("python3").about("Python 3.8 or later: a name in `PATH`, or a path"),
         Key::text("image").about("Container image in which the executors run"),
         Key::text("image_secret").about("Secret with the credentials for the image's registry"),
@@ -32,6 +40,7 @@ pub(crate) struct PythonModule {
     pub(crate) path: PathBuf,
     /// Relative to the directory of `path`, and so also their names in a sandbox.
     files: Vec<String>,
+    result_types: BTreeMap<String, Type>,
     pub(crate) interpreter: String,
     pub(crate) image: Option<String>,
     pub(crate) image_secret: Option<String>,
@@ -46,6 +55,12 @@ impl PythonModule {
         operators: &[Option<Operator>],
     ) -> Option<Self> {
         if !root.has("python") {
+            if operators
+                .iter()
+                .any(|operator| matches!(operator, Some(Operator::Call(call)) if !call.replaces_record()))
+            {
+                root.report("python", "missing; only a Python function takes `arguments`");
+            }
             return None;
         }
         let module = root.section("python", Self::read_keys);
@@ -54,7 +69,7 @@ impl PythonModule {
         if !operators.iter().any(|operator| matches!(operator, None | Some(Operator::Call(_)))) {
             root.report(
                 "python",
-                "no operator calls a function; add one with `call`, in a job without `sql`",
+                "no operator calls a function; add one with `call`, or call a function in `sql`",
             );
         }
         if root.has("binary") {
@@ -72,10 +87,28 @@ impl PythonModule {
         Some(module)
     }
 
+    /// Reads `python.functions` from a job file whose other keys may be missing or invalid.
+    pub(crate) fn read_result_types(file: &Table) -> Result<BTreeMap<String, Type>, JobError> {
+        if !file.contains_key("python") {
+            return Ok(BTreeMap::new());
+        }
+
+        let mut problems = Vec::new();
+        let module =
+            Section::root(file.clone(), &[keys::KEYS], &mut problems).section("python", Self::read_keys);
+        if problems.is_empty() { Ok(module.result_types) } else { Err(JobError::from_reader(problems)) }
+    }
+
     fn read_keys(section: &mut Section<'_>) -> Self {
+        let files = section.texts("files").unwrap_or_default();
+        let result_types = section.section("functions", |types| {
+            let names = types.unread_keys().into_iter();
+            names.filter_map(|name| read_column_type(types, &name).map(|kind| (name, kind))).collect()
+        });
         let module = Self {
             path: read_path(section, "path"),
-            files: section.texts("files").unwrap_or_default(),
+            files: files.iter().map(|name| name.trim_end_matches('/').to_owned()).collect(),
+            result_types,
             interpreter: section.text_or_default("interpreter"),
             image: section.has("image").then(|| section.text("image")),
             image_secret: section.optional_text("image_secret"),
@@ -112,7 +145,7 @@ impl PythonModule {
         paths
     }
 
-    /// Returns the key and the name of each file to upload. Its path is `path` with that name.
+    /// Returns the key and the name of each file or directory to upload. Its path is `path` with that name.
     pub(crate) fn list_uploads(&self) -> Vec<(&'static str, &str)> {
         let mut uploads = vec![("python.path", self.file_name())];
         let others = self.files.iter().map(String::as_str).filter(|name| *name != self.file_name());

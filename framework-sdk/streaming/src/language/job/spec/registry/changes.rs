@@ -255,7 +255,13 @@ impl Job {
 
             // The parts of a value get no origin: a deletion cannot name them, so they make no column a key.
             let outputs: Vec<(String, BTreeSet<usize>)> = match operator {
-                Operator::Call(_) => return None,
+                Operator::Call(call) => {
+                    let inputs = call.arguments.as_ref()?.list_read_columns();
+                    let inputs: BTreeSet<usize> =
+                        inputs.flat_map(|input| trace(&columns[input].name)).collect();
+                    lineage.computed.extend(inputs.iter().copied());
+                    vec![(call.columns[0].name.clone(), inputs)]
+                }
                 Operator::Filter(expr) => {
                     for input in list_fixed_inputs(expr) {
                         lineage.fixed.extend(trace(&columns[input].name).difference(&lineage.computed));
