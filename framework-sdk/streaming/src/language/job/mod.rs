@@ -71,9 +71,8 @@ pub(crate) use spec::NullKeys;
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
 pub(crate) use spec::bucket::{BUCKET_KEYS, BucketConfig, BucketUse, is_valid_segment, read_bucket_access};
-pub(crate) use spec::call::Arguments;
-pub use spec::call::Call;
 pub(crate) use spec::call::python::PythonModule;
+pub use spec::call::{Arguments, Call};
 pub use spec::checkpoint::Checkpoint;
 pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};
 pub use spec::directory::{

@@ -37,12 +37,14 @@ pub struct Call {
     pub function: String,
     /// Output columns, sorted by name. They replace all input columns, unless the function has `arguments`.
     pub columns: Vec<Column>,
-    pub(crate) arguments: Option<Arguments>,
+    /// `None` if the function gets the whole record.
+    pub arguments: Option<Arguments>,
 }
 
 /// The inputs of a function that computes one column, as indexes of columns.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Arguments {
+#[non_exhaustive]
+pub struct Arguments {
     pub(crate) inputs: Vec<usize>,
     pub(crate) condition: Option<usize>,
 }
