@@ -222,9 +222,8 @@ impl Job {
     /// Returns whether nothing but time and predictable memory limits the size of a batch.
     pub(crate) fn can_grow_batches(&self) -> bool {
         let source = &self.source;
-        let is_unbounded = |operator: &Operator| {
-            operator.fans_out() || matches!(operator, Operator::Join(_) | Operator::Call(_))
-        };
+        let is_unbounded =
+            |operator: &Operator| operator.can_expand() || matches!(operator, Operator::Join(_));
         // Other sinks take a batch in one request or transaction.
         self.sink.writes_files()
         // Messages are planned without their sizes, or held in memory one by one.
@@ -339,6 +338,11 @@ impl Operator {
         matches!(self, Self::Split(_) | Self::Unnest(_))
             || matches!(self, Self::Call(call) if call.replaces_record())
             || matches!(self, Self::Join(join) if join.fans_out())
+    }
+
+    /// Returns whether the size of a record says little about that of its output.
+    pub(crate) fn can_expand(&self) -> bool {
+        self.fans_out() || matches!(self, Self::Call(_))
     }
 
     /// Returns whether it only evaluates expressions on one row, so it needs no file and runs no code of the user.

@@ -280,7 +280,7 @@ impl SlotRunner {
             SlotTask { batch_time_ms: Some(now_ms), steady_time_ms: Some(now_ms), ..SlotTask::default() };
         let mut progress = SlotProgress::default();
         // Only size limits depend on the encoding.
-        progress.discards_output = limits.is_none() && !self.fans_out;
+        progress.discards_output = limits.is_none() && !self.can_expand;
 
         if self.python.is_some() {
             let rows = records.map(|record| decoder.decode(&Message::from_line(0, record)));

@@ -44,8 +44,8 @@ pub(crate) struct SlotRunner {
     pub(crate) call_progress: CallProgress,
     /// The last attempt has ended because a lookup table is being written.
     pub(super) awaits_table: bool,
-    /// Whether one record can become several.
-    pub(super) fans_out: bool,
+    /// Whether the output can be far larger than the input.
+    pub(super) can_expand: bool,
     pub(super) stateful: Option<StatefulOperators>,
     pub(super) reader: Box<dyn RangeReader>,
     pub(super) parquet: ParquetFiles,
@@ -104,7 +104,7 @@ impl SlotRunner {
             python: PythonFunctions::new(job).map(Box::new),
             call_progress: CallProgress::default(),
             awaits_table: false,
-            fans_out: job.operators.iter().any(Operator::fans_out),
+            can_expand: job.operators.iter().any(Operator::can_expand),
             stateful: StatefulOperators::new(job),
             reader: open_reader(job),
             parquet: ParquetFiles::new(&job.source),
@@ -270,7 +270,7 @@ impl SlotRunner {
     pub(super) fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
         let bytes = || progress.output.bytes() + progress.candidates.bytes();
-        if !self.fans_out || (bytes() as u64) < mib << 19 {
+        if !self.can_expand || (bytes() as u64) < mib << 19 {
             return Ok(());
         }
 

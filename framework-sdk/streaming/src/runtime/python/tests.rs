@@ -174,6 +174,14 @@ async fn parquet_rows_reach_a_function_and_hashes_are_repeatable() {
 }
 
 #[tokio::test]
+async fn a_computed_column_cannot_fill_the_executor() {
+    let Some(fixture) = Fixture::new("def f(n): return 'a' * 2**20", 20) else { return };
+    let operators = "[{ call = 'f', arguments = ['n'], columns = { s = 'text' } }]";
+    let error = fixture.run_to_error(&[("operators", operators), ("executors.mem", "16")]).await;
+    assert!(error.contains("raise `executors.mem`"), "{error}");
+}
+
+#[tokio::test]
 async fn a_null_has_the_hash_that_python_3_12_gives_it() {
     let code = "def f(r):\n    return {'n': hash((1, (None,))) - hash((1, (0xFCA86420,))) + hash(None)}";
     let Some(fixture) = Fixture::new(code, 1) else { return };

@@ -36,7 +36,7 @@ impl<S, X, P> Engine<S, X, P> {
         let is_small = records <= MAX_UNDIVIDED_RECORDS && bytes <= MAX_UNDIVIDED_BYTES && !scan.has_backlog;
 
         // Other jobs are slow only on a loaded cluster, to which more slots would add load.
-        let is_slow = (job.uses_python() || job.operators.iter().any(Operator::fans_out))
+        let is_slow = job.operators.iter().any(Operator::can_expand)
             && self.protocol.sections.status.stats.last().is_some_and(|stats| stats.ms > QUICK_BATCH_MS);
         if is_small && !is_slow && (has_frequent_batches(job) || job.saves_requests()) {
             1
