@@ -80,6 +80,23 @@ fn a_job_that_would_not_mirror_its_table_is_warned_of() {
 }
 
 #[test]
+fn a_function_that_a_deletion_would_pass_a_null_is_warned_of() {
+    for (value, is_warned) in [("f(n)", true), ("f(id)", false), ("CASE WHEN NOT gone THEN f(n) END", false)]
+    {
+        let text = format!(
+            "name = 'a'\nsql = 'SELECT id, {value} AS m, gone FROM source'\ncheckpoint.path = '/c'\n\
+             python = {{ path = '/f.py', functions.f = 'int' }}\n\
+             [source]\nkind = 'kafka'\nbrokers = '127.0.0.1:1'\ntopic = 't'\nenvelope = 'debezium'\n\
+             columns = [{{ name = 'id' }}, {{ name = 'n' }}, {{ name = 'gone', from = 'deleted' }}]\n\
+             [sink]\nkind = 'postgres'\nurl = 'postgres://u@h/d'\ntable = 't'\nkey = ['id']\ndelete_when = 'gone'"
+        );
+        let warnings = crate::language::job::Job::from_toml_str(&text).unwrap().change_stream_warnings();
+        assert_eq!(warnings.concat().contains("may pass None for `n`"), is_warned, "{value}: {warnings:?}");
+        assert_eq!(warnings.len(), usize::from(is_warned), "{value}: {warnings:?}");
+    }
+}
+
+#[test]
 fn a_mirror_that_would_keep_stale_rows_is_refused() {
     let parse = |sql: &str| {
         let text = format!(

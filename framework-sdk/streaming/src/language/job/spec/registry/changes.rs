@@ -125,6 +125,8 @@ pub(super) struct Lineage {
     pub(super) computed: BTreeSet<usize>,
     /// Those that a filter limits to one value.
     fixed: BTreeSet<usize>,
+    /// Those that a Python function gets for every change.
+    arguments: BTreeSet<usize>,
 }
 
 impl Job {
@@ -256,9 +258,12 @@ impl Job {
             // The parts of a value get no origin: a deletion cannot name them, so they make no column a key.
             let outputs: Vec<(String, BTreeSet<usize>)> = match operator {
                 Operator::Call(call) => {
-                    let inputs = call.arguments.as_ref()?.list_read_columns();
+                    let arguments = call.arguments.as_ref()?;
                     let inputs: BTreeSet<usize> =
-                        inputs.flat_map(|input| trace(&columns[input].name)).collect();
+                        arguments.list_read_columns().flat_map(|input| trace(&columns[input].name)).collect();
+                    if arguments.condition.is_none() {
+                        lineage.arguments.extend(inputs.iter().copied());
+                    }
                     lineage.computed.extend(inputs.iter().copied());
                     vec![(call.columns[0].name.clone(), inputs)]
                 }
@@ -343,6 +348,17 @@ impl Job {
         ))
     }
 
+    /// Describes the first argument of a Python function that a deletion leaves null.
+    fn describe_null_argument(&self, lineage: &Lineage, marker: &str) -> Option<String> {
+        let topic = self.source.kafka()?;
+        let mut arguments = lineage.arguments.difference(&lineage.key);
+        let name = &self.source.columns[*arguments.find(|index| topic.taken[**index] == Taken::Value)?].name;
+        Some(format!(
+            "python: a deletion may pass None for `{name}`, and its row stays in the output if the function \
+             fails; write `CASE WHEN NOT {marker} THEN f(...) END`, or set `only_if`"
+        ))
+    }
+
     /// Returns the ways in which the job's output differs from the table whose changes it reads.
     pub(crate) fn change_stream_warnings(&self) -> Vec<String> {
         let Some(topic) = self.source.kafka() else { return Vec::new() };
@@ -375,7 +391,10 @@ impl Job {
         }
 
         match self.trace_changes() {
-            Some(lineage) => warnings.extend(self.describe_lost_changes(&lineage, marker)),
+            Some(lineage) => {
+                warnings.extend(self.describe_lost_changes(&lineage, marker));
+                warnings.extend(self.describe_null_argument(&lineage, marker));
+            }
             None => warnings.push(
                 "operators: a function must return a row for every change, deletions included, or stale rows stay in \
                  the output"
