@@ -276,7 +276,8 @@ impl Scalar {
                 return Err(unsupported(
                     name,
                     "a Python function runs on the stream's records, before grouping, ranking and sorting, and \
-                     before or after a join; call it in a subquery or in WHERE, or repeat the call in GROUP BY",
+                     before or after a join; call it in the query that reads `source`, outside ON, or repeat the \
+                     call in GROUP BY",
                 ));
             }
             Node::Aggregate(name) => {

@@ -129,10 +129,14 @@ impl Relation {
         value: &Scalar,
         condition: Option<&str>,
     ) -> Result<String, JobError> {
+        let is_field = value.as_field().is_some();
         let value = match (&value.node, condition) {
-            (Node::Field(index), _) => return self.fields[*index].job_column().map(str::to_owned),
+            // A call rounds a computed decimal in its column, so it gets a copy.
+            (Node::Field(index), _) if self.infer_type(value)? != Type::Decimal => {
+                return self.fields[*index].job_column().map(str::to_owned);
+            }
             (Node::Column(column), _) => return Ok(column.clone()),
-            (_, Some(condition)) if !value.operands.is_empty() => {
+            (_, Some(condition)) if is_field || !value.operands.is_empty() => {
                 let condition = Node::Column(condition.to_owned()).into();
                 Scalar::new(Node::Case { has_subject: false }, vec![condition, value.clone()])
             }

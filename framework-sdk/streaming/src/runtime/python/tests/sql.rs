@@ -21,9 +21,13 @@ const FUNCTIONS: &str =
     "python.functions = { half = 'int', Show = 'text', odd = 'bool', upto = 'json', length = 'int' }";
 const TABLE: &str = "tables.t = { path = 't.csv', key = 'k', columns = [{ name = 'v' }] }";
 
-fn plan(sql: &str) -> Result<Job, JobError> {
+fn write_job(sql: &str) -> String {
     let others: Vec<&str> = JOB.lines().filter(|line| !line.starts_with("operators")).collect();
-    Job::from_toml_str(&format!("sql = \"{sql}\"\n{FUNCTIONS}\n{TABLE}\n{}", others.join("\n")))
+    format!("sql = \"{sql}\"\n{FUNCTIONS}\n{TABLE}\n{}", others.join("\n"))
+}
+
+fn plan(sql: &str) -> Result<Job, JobError> {
+    Job::from_toml_str(&write_job(sql))
 }
 
 /// Returns the rows for the numbers below `count`, the bad records and the calls of `half`.
@@ -60,6 +64,12 @@ async fn a_function_can_be_called_wherever_a_record_is_at_hand() {
             "SELECT show(a), b * 3 FROM (SELECT q AS a, q AS b FROM (SELECT n / 3.0 AS q FROM source WHERE n = 1))",
             "0.333333,1",
         ),
+        ("SELECT show(q), q * 3 FROM (SELECT n / 3.0 AS q FROM source WHERE n = 1)", "0.333333,1"),
+        ("SELECT sum(q) FROM (SELECT 1 / 3.0 AS q, n FROM source) WHERE n > 0 AND show(q) <> ''", "1"),
+        (
+            "SELECT if(q > 0, show(q), 'no'), q * 3 FROM (SELECT n / 3.0 AS q FROM source WHERE n < 2)",
+            "no,0;0.333333,1",
+        ),
     ] {
         let Some(result) = query(sql, 4).await else { return };
         assert_eq!(result, (rows.to_owned(), 0, 0), "{sql}");
@@ -92,6 +102,30 @@ async fn results_stay_with_their_records_among_bad_ones() {
     let Some(result) = query("SELECT n, length(n), half(n), show(n) FROM source", 5000).await else { return };
     let rows: Vec<String> = (0..5000).step_by(2).map(|n| format!("{n},{},{},{n}", -n, n / 2)).collect();
     assert!(result == (rows.join(";"), 2500, 5000));
+}
+
+#[tokio::test]
+async fn a_record_keeps_its_event_time_through_a_call() {
+    let Some(fixture) = Fixture::new(CODE, 0) else { return };
+    let lines = (1..=4).map(|n| format!("{{\"n\":{n},\"t\":\"2024-01-01T00:0{n}:00Z\"}}\n"));
+    fixture.write("in/a.jsonl", &lines.collect::<String>());
+    fixture.write("t.csv", "k,v\n");
+
+    let sql = "SELECT odd(n), sum(length(n)) FROM source GROUP BY date_bin(INTERVAL '3 minutes', t), 1";
+    let time = "{ name = 't', type = 'time' }]\nevent_time.column = 't'";
+    let text = write_job(sql).replace("type = 'int' }]", &format!("type = 'int' }}, {time}"));
+    let job = Job::from_toml_str(&text).unwrap().with_base(fixture.0.path()).unwrap();
+    Box::pin(run(&job)).await.unwrap();
+
+    let mut rows = fixture.read_rows();
+    rows.sort();
+    let expected = [
+        "2024-01-01T00:00:00Z,2024-01-01T00:03:00Z,false,-2",
+        "2024-01-01T00:00:00Z,2024-01-01T00:03:00Z,true,-1",
+        "2024-01-01T00:03:00Z,2024-01-01T00:06:00Z,false,-4",
+        "2024-01-01T00:03:00Z,2024-01-01T00:06:00Z,true,-3",
+    ];
+    assert_eq!(rows, expected);
 }
 
 #[test]
