@@ -111,8 +111,8 @@ pub(crate) struct Aggregator {
     max_ahead_ms: Option<i64>,
     /// In a running aggregate that expires in event time, how far a record may be behind the watermark.
     max_behind_ms: Option<i64>,
-    /// Whether the sink keeps every row, so that the last value of a key before it expired replaces no newer one.
-    pub(super) appends_rows: bool,
+    /// Whether the earlier totals of a key are emitted too. They would replace a newer row in a sink with a key.
+    pub(super) emits_earlier_totals: bool,
     /// Set if the job sorts without aggregating.
     sorter: Option<Sorter>,
     ranker: Option<Arc<RecordRanker>>,
@@ -218,12 +218,7 @@ impl Aggregator {
             _ => None,
         };
 
-        let max_behind_ms = match spec.window {
-            Window::Running { expire_after_ms } if job.uses_watermark() && !job.writes_final_rows() => {
-                expire_after_ms
-            }
-            _ => None,
-        };
+        let max_behind_ms = job.find_max_straggler_ms();
 
         Some(Self {
             windows: Windows::new(&spec, has_panes(job)),
@@ -239,7 +234,7 @@ impl Aggregator {
             precise_time: PreciseTime::find(job, &spec),
             max_ahead_ms,
             max_behind_ms,
-            appends_rows: job.sink.spec().key().is_empty(),
+            emits_earlier_totals: max_behind_ms.is_some() && job.sink.spec().key().is_empty(),
             sorter,
             ranker,
             ranked_columns: spec.list_ranked_columns().len(),
@@ -276,13 +271,15 @@ impl Aggregator {
     }
 
     /// Returns the time from which a record keeps its key alive. One from a fast clock does so from the job's clock
-    /// on, where it would otherwise make its key start again from zero.
+    /// on, where it would otherwise make its key start again from zero. A straggler that cannot be late does so from
+    /// the watermark on.
     #[inline]
-    fn limit_to_clock(&self, event_ms: i64, clock_ms: Option<i64>, watermark_ms: Option<i64>) -> i64 {
+    fn find_active_time(&self, event_ms: i64, clock_ms: Option<i64>, watermark_ms: Option<i64>) -> i64 {
         match (self.max_ahead_ms, clock_ms) {
             (Some(ahead_ms), Some(clock_ms)) if event_ms >= clock_ms.saturating_add(ahead_ms) => {
                 clock_ms.max(watermark_ms.unwrap_or(clock_ms))
             }
+            _ if self.max_behind_ms.is_none() => event_ms.max(watermark_ms.unwrap_or(event_ms)),
             _ => event_ms,
         }
     }
@@ -419,7 +416,7 @@ impl Aggregator {
             }
             _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => false,
             Windows::Global | Windows::Sessions { .. } => {
-                let active_ms = self.limit_to_clock(event_ms, groups.clock_ms, watermark_ms);
+                let active_ms = self.find_active_time(event_ms, groups.clock_ms, watermark_ms);
                 let start_ms = if self.has_sessions() { active_ms } else { 0 };
                 groups.add(iter::once(start_ms), keys, inputs, row, time)?
             }

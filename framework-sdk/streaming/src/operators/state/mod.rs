@@ -296,8 +296,9 @@ impl KeyedState {
     /// Returns the groups of each shard whose rows may have changed since the last call.
     fn take_updated(&mut self) -> Result<Vec<Vec<GroupId>>, Overflow> {
         let Some(aggregator) = &self.operators.aggregator else { return Ok(Vec::new()) };
-        let take =
-            |shard: &mut ShardContent| shard.groups.take_updated(self.confirmed_ms, aggregator.appends_rows);
+        let take = |shard: &mut ShardContent| {
+            shard.groups.take_updated(self.confirmed_ms, aggregator.emits_earlier_totals)
+        };
         let updated = self.shards.iter_mut().map(take).collect();
         self.leaderboards.update(aggregator, &self.shards, updated)
     }

@@ -76,6 +76,10 @@ fn a_sink_key_must_identify_the_row_that_an_update_replaces() {
     let daily = format!(
         "SELECT window_start::date AS day, late, count(*) FROM source GROUP BY 2, {DAY} EMIT CHANGES"
     );
+    let labeled = format!(
+        "SELECT window_start, lower(carrier) AS name, window_start::text || max(carrier) AS label \
+         FROM source GROUP BY carrier, {DAY} EMIT CHANGES"
+    );
     let running = format!("SELECT late, carrier, {PLACE} AS n FROM source GROUP BY 1, 2 QUALIFY n <= 3");
     let windowed = format!(
         "SELECT window_start::date AS day, carrier, \
@@ -85,6 +89,9 @@ fn a_sink_key_must_identify_the_row_that_an_update_replaces() {
     for (sql, key, expected) in [
         (&daily, "'day', 'late'", None),
         (&daily, "'late'", Some("lacks `window_start`")),
+        (&daily, "'day', 'late', 'count'", Some("has `count`")),
+        (&labeled, "'window_start', 'name'", None),
+        (&labeled, "'name', 'label'", Some("has `label`")),
         (&running, "'late', 'n'", None),
         (&running, "'late', 'carrier'", Some("lacks `n`")),
         (&running, "'late', 'n', 'carrier'", Some("has `carrier`")),

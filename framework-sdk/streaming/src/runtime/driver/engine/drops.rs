@@ -157,9 +157,15 @@ impl<S, X, P> Engine<S, X, P> {
             return "to count all records, run a new job without `source.event_time.watermark_delay`"
                 .to_owned();
         }
+
+        let updates = if self.setup.job.could_emit_updates() {
+            "; with `EMIT CHANGES` or `window.emit = \"updates\"`, a sink with a `key` does not wait for that delay"
+        } else {
+            ""
+        };
         format!(
             "if wrong times have moved the watermark, run {}; otherwise, in `source.event_time`, raise \
-             `watermark_delay` for records out of order, or `max_idle` for producers that pause",
+             `watermark_delay` for records out of order, or `max_idle` for producers that pause{updates}",
             self.describe_reset_command()
         )
     }

@@ -357,8 +357,13 @@ impl<S, X, P> Engine<S, X, P> {
             return None;
         }
 
+        let end_ms = match self.setup.job.find_max_straggler_ms() {
+            Some(behind_ms) => Some(late_ms.saturating_add(behind_ms + 1)),
+            None => self.find_last_end(late_ms),
+        };
+
         // The row of a window that has not ended by the clock is incomplete, and current records need that window.
-        let end_ms = self.find_last_end(late_ms).filter(|end_ms| *end_ms <= clock_ms);
+        let end_ms = end_ms.filter(|end_ms| *end_ms <= clock_ms);
         Some(end_ms.unwrap_or(clock_ms.min(late_ms + 1)))
     }
 

@@ -28,6 +28,25 @@ impl Job {
         self.has_updating_windows() || (is_running && !self.writes_final_rows())
     }
 
+    /// Returns how far a record may be behind the watermark in a running aggregate, if one can be late there.
+    pub(crate) fn find_max_straggler_ms(&self) -> Option<i64> {
+        let Window::Running { expire_after_ms } = self.aggregate.as_ref()?.window else { return None };
+
+        // Under older rules, a record that the job has always counted would by default be lost for good.
+        let may_be_late = self.rules.applies(Correction::KeptLateRecords) || self.keeps_late_records();
+        expire_after_ms.filter(|_| may_be_late && self.uses_watermark() && !self.writes_final_rows())
+    }
+
+    /// Returns whether the windows are written when they close, and can switch to updates with their state.
+    pub(crate) fn could_emit_updates(&self) -> bool {
+        let has_fixed_bounds =
+            |all: &Aggregate| !matches!(all.window, Window::Running { .. } | Window::Session { .. });
+        self.aggregate.as_ref().is_some_and(|all| has_fixed_bounds(all) && all.selection.top.is_none())
+            && !self.has_updating_windows()
+            && self.order.is_none()
+            && !self.allows_panes()
+    }
+
     pub(crate) fn count_windows_per_record(&self) -> u64 {
         self.aggregate.as_ref().map_or(1, |aggregate| aggregate.window.count_per_record())
     }
@@ -81,21 +100,36 @@ impl Job {
             return Some(message);
         }
 
-        // Releases accept further key columns for the top records of a running aggregate.
+        // Releases accept further key columns in a running aggregate without `rank`.
         let is_checked = aggregate.emits_updates || (is_updated && aggregate.rank.is_some());
-        let ranking = aggregate.ranking().filter(|_| is_checked)?;
-        let mut identity = aggregate.list_partition();
-        identity.push(quote_name(&ranking.number));
+        let name = sink_key.iter().find(|name| is_checked && self.can_change(aggregate, name))?;
+        Some(if aggregate.ranking().is_some() {
+            format!(
+                "has `{name}`, so a row that leaves the top would stay in the sink; list only the window, the \
+                 partition and the row's number"
+            )
+        } else {
+            format!(
+                "has `{name}`, so an update would leave the earlier row in the sink; list only the window and keys"
+            )
+        })
+    }
 
-        let can_change = |name: &&String| {
-            let expression = aggregate.find_expression(name);
-            !identity.contains(&expression) && !mentions_window(&expression)
+    /// Returns whether an output column can differ between a row and its revision.
+    fn can_change(&self, aggregate: &Aggregate, name: &str) -> bool {
+        let mut identity = aggregate.list_partition();
+        identity.extend(aggregate.ranking().map(|ranking| quote_name(&ranking.number)));
+        let expression = aggregate.find_expression(name);
+        if identity.contains(&expression) {
+            return false;
+        }
+
+        let columns = aggregate.group_columns(self.pipeline_columns());
+        let is_fixed = |index: usize| {
+            index < aggregate.count_bounds() || identity.contains(&quote_name(&columns[index].name))
         };
-        let name = sink_key.iter().find(can_change)?;
-        Some(format!(
-            "has `{name}`, so a row that leaves the top would stay in the sink; list only the window, the \
-             partition and the row's number"
-        ))
+        parse_term(&expression, &columns, &self.output_context())
+            .is_ok_and(|(term, _)| term.reads_clock() || !term.list_inputs().into_iter().all(is_fixed))
     }
 
     /// Returns the plan's line for a sink that gets each revision of a row as a new one.

@@ -258,6 +258,29 @@ async fn the_repair_of_late_records_never_replaces_a_row_by_a_part_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_record_replaces_no_total_or_updated_row_after_a_reset() {
+    for (grouping, key) in [
+        ("aggregate.expire_after = '1m'", "'id'"),
+        ("window = { size = '1m', emit = 'updates' }", "'window_start', 'id'"),
+    ] {
+        let Some(server) = Postgres::start().await else { return };
+        let url = server.url();
+        let workspace = Workspace::new();
+        let aggregate = WINDOWS.replace("window.size = \"1m\"", "aggregate.keys = ['id']");
+        let job = workspace.job(&[&describe_table(&url, key), &aggregate, grouping], &[]);
+        workspace.add("a.csv", [7; 3].into_iter().chain(300..320));
+        run(&job, 23).await.unwrap();
+        workspace.add("b.csv", [7]);
+        assert_eq!(run(&job, 24).await.unwrap(), 1);
+
+        reset(&job, Some("1970-01-01T00:00:00Z")).await.unwrap();
+        workspace.add("c.csv", [7]);
+        assert_eq!(run(&job, 25).await.unwrap(), 2, "{grouping}");
+        assert_eq!(Postgres::query(&url, "SELECT n FROM t WHERE id = 7").await.concat(), ["3"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watermark_in_the_future_is_reset_without_a_time_and_replaces_no_row() {
     let Some(server) = Postgres::start().await else { return };
     let url = server.url();

@@ -88,6 +88,32 @@ async fn a_straggler_of_an_expired_key_is_added_to_its_total_or_is_late() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_whose_rules_keep_no_late_records_still_counts_an_old_record() {
+    let mut stream = Stream::new("0s");
+    assert_eq!(stream.run(EXPIRING, &[("a", 200); 20]).await, "a,20");
+    let mut stored = stream.fixture.stored_register().await;
+    stored["rules"] = "v3".into();
+    stream.fixture.register.replace(&stored);
+
+    assert_eq!(stream.run(EXPIRING, &[("a", 100)]).await, "a,21");
+    assert_eq!(stream.count_late().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_advice_on_late_records_names_updates_if_the_job_can_switch_to_them() {
+    let updating = format!("{WINDOWS} EMIT CHANGES");
+    for (sql, is_named) in [(WINDOWS, true), (&updating, false), (EXPIRING, false)] {
+        let mut stream = Stream::new("0s");
+        stream.run(sql, &[("a", 200); 20]).await;
+        stream.run(sql, &[("a", 100); 20]).await;
+
+        let problems = stream.fixture.stored_register().await["problems"].to_string();
+        assert!(problems.contains("late_records"), "{problems}");
+        assert_eq!(problems.contains("EMIT CHANGES"), is_named, "{problems}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_older_record_does_not_replace_the_latest_row_of_an_expired_key() {
     let sql = "SELECT k, n FROM source \
                QUALIFY row_number() OVER (PARTITION BY k, expire_after(INTERVAL '10 seconds') ORDER BY t DESC) = 1";
