@@ -42,6 +42,8 @@ pub(super) struct InputSample {
     pub(super) warnings: Vec<String>,
     /// The columns that cannot be declared, of which a warning has told.
     pub(super) left_out: BTreeSet<String>,
+    /// The column whose elements are the records, if the files are JSON documents.
+    pub(super) array: Option<String>,
     /// Number of sampled files that have columns.
     tables: usize,
     /// Decided by the first file.
@@ -344,6 +346,13 @@ impl InputSample {
                 self.keys.push(r"escape = '\'".to_owned());
                 self.warn("a backslash within quotes is read as an escape, as Spark writes it".to_owned());
             }
+        }
+
+        if let Some(array) = raw.array.take().filter(|_| self.array.is_none()) {
+            self.warn(format!(
+                "{name} is one JSON object, so the job reads only the elements of `{array}`, as the column `record`"
+            ));
+            self.array = Some(array);
         }
 
         let format = raw.format;

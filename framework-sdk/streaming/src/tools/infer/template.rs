@@ -31,7 +31,7 @@ pub(super) fn render_job(name: &str, base: &Path, sample: &InputSample, schema: 
 
     let drift = render_drift_keys(&sample.left_out, schema);
     let records = format_count(sample.records, "record");
-    let steps = render_next_steps(&schema.columns);
+    let steps = sample.array.as_deref().map_or_else(|| render_next_steps(&schema.columns), render_unnesting);
     format!(
         r#"# Run this job with `tepui stream run`, or on a cluster with `tepui submit`.
 # Relative paths start at this file's directory.
@@ -105,6 +105,26 @@ pub(super) fn render_columns(columns: &[InferredColumn]) -> String {
         });
     }
     text + "]\n"
+}
+
+/// Returns the steps that make a record of each element of a JSON document's array.
+fn render_unnesting(array: &str) -> String {
+    let array = quote(&quote_name(array));
+    format!(
+        r#"[[operators]]
+unnest = {array}
+as = "record"
+type = "json"
+
+[[operators]]
+project = [{{ column = "record" }}]
+
+# Make a column of a member:
+#[[operators]]
+#map = "record ->> 'id'"
+#as = "id"
+"#
+    )
 }
 
 /// Returns a filter and an aggregation that are valid once their lines are uncommented.

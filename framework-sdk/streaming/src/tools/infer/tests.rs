@@ -375,3 +375,37 @@ fn a_file_that_differs_from_many_others_is_named() {
     }
     assert_eq!(describe(1, "id,name\n1,café\n".as_bytes()), "");
 }
+
+#[tokio::test]
+async fn the_job_for_a_json_document_reads_its_longest_array_of_objects() {
+    let long = "x".repeat(500_000);
+    let wrap = |count: usize, pad: &str| {
+        let records = Vec::from_iter((0..count).map(|id| serde_json::json!({ "id": id, "pad": pad })));
+        serde_json::json!({ "a": [{}], "b": [1], "log": { "My Records": records }, "next": null })
+    };
+
+    // The second is longer than a sample.
+    for (count, text) in
+        [(3, wrap(3, &long).to_string()), (9, wrap(9, &long).to_string()), (2, format!("{:#}", wrap(2, "")))]
+    {
+        let dir = create_files(&[("a.json", text.as_bytes())]);
+        let inferred = infer_job(&dir.path().join("a.json"), &dir.path().join("job.toml")).unwrap();
+        assert!(inferred.warnings.len() == 1 && inferred.warnings[0].contains("`log.My Records`"));
+
+        let job = Job::from_toml_str(&inferred.text).unwrap().with_base(dir.path()).unwrap();
+        let run = LocalRun::open(&job, 10).unwrap();
+        run.run_until(std::future::pending()).await.unwrap();
+        let files = crate::tools::local::published_files(&dir.path().join("output/a")).unwrap();
+        let output: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+        assert_eq!(output.matches("pad").count(), count);
+
+        let extracting = Job::from_toml_str(
+            &inferred.text.replace("#[[operators]]\n#map", "[[operators]]\nmap").replace("#as =", "as ="),
+        );
+        assert_eq!(extracting.unwrap().output_columns().len(), 2);
+    }
+
+    let dir = create_files(&[("a.json", b"{\n \"id\": 1\n}\n")]);
+    let error = infer_job(&dir.path().join("a.json"), &dir.path().join("job.toml")).unwrap_err().to_string();
+    assert!(error.contains("`jq -c .`") && !error.contains("declare"), "{error}");
+}

@@ -155,6 +155,27 @@ fn find_array(source: &Source, column: &str, text: &[u8]) -> Option<(usize, Json
     }
 }
 
+/// Returns the length and the path of the longest array of objects in the object at `at`. `text` may end within it.
+pub(super) fn find_records(text: &[u8], mut at: usize, levels: usize) -> Option<(usize, String)> {
+    let mut longest = None;
+    while let Some(name_start) = skip_token(text, at, b'{').or_else(|| skip_token(text, at, b','))
+        && let Some(name_end) = skip_value(text, name_start)
+        && let Ok(name) = serde_json::from_slice::<String>(&text[name_start..name_end])
+        && let Some(start) = skip_token(text, name_end, b':')
+    {
+        at = skip_value(text, start).unwrap_or(text.len());
+        let found = match text.get(start) {
+            Some(b'[') => skip_token(text, start + 1, b'{').map(|_| (at - start, name)),
+            Some(b'{') if levels > 0 => {
+                find_records(text, start, levels - 1).map(|(length, path)| (length, format!("{name}.{path}")))
+            }
+            _ => None,
+        };
+        longest = longest.max(found);
+    }
+    longest
+}
+
 fn build_decoder(source: &Source) -> JsonDecoder {
     JsonDecoder::new(source.columns.iter().map(|column| &*column.name)).with_aliases(&source.members.aliases)
 }

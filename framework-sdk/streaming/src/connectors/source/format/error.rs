@@ -98,6 +98,11 @@ pub(crate) enum FormatError {
     #[error("the JSON object is too large for one record; {UNNEST_HINT}")]
     LargeJson,
     #[error(
+        "the content is one large or pretty-printed JSON object, in which no array of objects was found; convert it \
+         to one object on each line, with `jq -c .` if it is one record, or `jq -c '.[]'` if each member is one"
+    )]
+    NoRecords,
+    #[error(
         "no array `{0}` begins in the first MiB of the JSON document; correct the file or the column's name"
     )]
     NoArray(String),

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use super::content::ContentReader;
 use super::decoder::{Decoded, RecordDecoder};
-use super::document::{DocumentKind, find_record_end};
+use super::document::{DocumentKind, find_record_end, find_records};
 use super::error::{FormatError, bad_record};
 use super::header::{self, HeaderCandidate};
 use super::json::{JsonDecoder, MAX_DEPTH};
@@ -73,6 +73,8 @@ pub(crate) struct RawSample {
     pub(crate) is_utf8: bool,
     /// Number of records that were left out.
     pub(crate) malformed: u64,
+    /// The path of the array that has the records, if the file is one JSON object.
+    pub(crate) array: Option<String>,
 }
 
 /// Reads the start of a text file without declared columns.
@@ -108,8 +110,12 @@ pub(crate) fn sniff(dir: &Directory, name: &str, options: SniffOptions) -> Resul
         }
         FileFormat::JsonLines | FileFormat::Parquet => match DocumentKind::detect(body, false) {
             Some(DocumentKind::Array) => sample.add_elements(text.trim_start(), limit, flatten),
-            Some(DocumentKind::PrettyObject) => return Err(invalid(FormatError::PrettyJson)),
-            Some(DocumentKind::LargeObject) => return Err(invalid(FormatError::LargeJson)),
+            Some(DocumentKind::PrettyObject | DocumentKind::LargeObject) => {
+                let found = find_records(text.as_bytes(), 0, MAX_DEPTH);
+                let (_, path) = found.ok_or_else(|| invalid(FormatError::NoRecords))?;
+                sample.add_object(&serde_json::json!({ path.as_str(): [] }).to_string(), false);
+                sample.array = Some(path);
+            }
             None => lines.for_each(|line| sample.add_object(line, flatten)),
         },
     }
@@ -139,6 +145,7 @@ impl RawSample {
             json_types: Vec::new(),
             is_utf8: true,
             malformed: 0,
+            array: None,
         }
     }
 
