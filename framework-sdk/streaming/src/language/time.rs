@@ -22,6 +22,12 @@ pub(crate) use self::zone::Zone;
 pub(crate) const HOUR_MS: i64 = 3_600_000;
 pub(crate) const DAY_MS: i64 = 86_400_000;
 pub(crate) const DAY_US: i64 = DAY_MS * 1000;
+/// Returns the wall-clock time from which windows of this length are counted in a zone: the Unix epoch, or for whole
+/// weeks the last Monday before it.
+pub(crate) fn find_first_step(step_ms: i64) -> i64 {
+    if step_ms % (7 * DAY_MS) == 0 { -3 * DAY_MS } else { 0 }
+}
+
 /// The wall-clock time at which the steps of `time_bucket` begin by default: Monday, 2000-01-03.
 pub(crate) const BUCKET_ORIGIN_MS: i64 = 10_959 * DAY_MS;
 const EPOCH: Date = Date::constant(1970, 1, 1);

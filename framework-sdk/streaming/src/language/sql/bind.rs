@@ -394,6 +394,7 @@ impl<'a> Binder<'a> {
             return Ok(self.input.bind_time_zone(time.clone(), zone.clone()));
         }
 
+        window::replace_origin(&name, &mut arguments, self.input);
         let window = window::FUNCTIONS.into_iter().find(|known| *known == name);
         if window.is_some() || matches!(name.as_str(), "within" | "expire_after") {
             arguments = arguments.into_iter().map(Scalar::into_released).collect();

@@ -8,11 +8,9 @@ use super::relation::Relation;
 use super::window::{is_event_time, read_length};
 use super::{build_table, unsupported};
 use crate::language::job::JobError;
-use crate::language::time::{BUCKET_ORIGIN_MS, DAY_MS, Zone, civil_of_days, parse_precise};
+use crate::language::time::{BUCKET_ORIGIN_MS, DAY_MS, Zone, civil_of_days, find_first_step, parse_precise};
 
 pub(super) const NAME: &str = "time_bucket";
-/// In a zone, windows of whole weeks are counted from the last Monday before the Unix epoch.
-const MONDAY_MS: i64 = -3 * DAY_MS;
 
 /// Where the buckets begin.
 struct Alignment {
@@ -48,8 +46,7 @@ pub(super) fn translate(arguments: &[Scalar], input: &Relation) -> Result<Table,
             offset_ms
         }
         Interval::Milliseconds(step) if step % DAY_MS == 0 && zone.is_some() => {
-            let first_ms = if step % (7 * DAY_MS) == 0 { MONDAY_MS } else { 0 };
-            (local_origin_ms - first_ms).saturating_add(offset_ms % step).rem_euclid(step)
+            (local_origin_ms - find_first_step(step)).saturating_add(offset_ms % step).rem_euclid(step)
         }
         Interval::Milliseconds(step) => {
             zone = None;

@@ -7,7 +7,7 @@ use super::literal::Interval;
 use super::relation::{Field, Relation};
 use super::unsupported;
 use crate::language::job::JobError;
-use crate::language::time::{DAY_MS, Zone, to_utc_timestamp};
+use crate::language::time::{DAY_MS, Zone, find_first_step, parse_precise, to_utc_timestamp};
 use crate::language::value::{Type, Value};
 
 pub(super) const FUNCTIONS: [&str; 3] = ["date_bin", "hop", "session"];
@@ -65,6 +65,39 @@ pub(super) fn translate(function: &str, arguments: &[Scalar], input: &Relation) 
         }
     }
     Ok(section)
+}
+
+/// Replaces an origin that is followed by a zone with its offset on that zone's clocks. Other calls stay as they are.
+pub(super) fn replace_origin(function: &str, arguments: &mut [Scalar], input: &Relation) {
+    let (every, size, origin, zone) = match (function, arguments) {
+        ("date_bin", [size, _, origin, zone]) => (&*size, &*size, origin, &*zone),
+        ("hop", [_, every, size, origin, zone]) => (&*every, &*size, origin, &*zone),
+        _ => return,
+    };
+
+    if let Node::Interval(Interval::Milliseconds(step @ 1..)) = every.clone().into_released().node
+        && let Node::Text(zone) = &zone.node
+        && let Some(zone) = Zone::from_name(zone)
+        && let Some(local_ms) = read_local_origin(&origin.node, &zone, input)
+    {
+        let first_ms = if is_whole_days(&size.clone().into_released()) { find_first_step(step) } else { 0 };
+        *origin = Node::Interval(Interval::Milliseconds((local_ms - first_ms).rem_euclid(step))).into();
+    }
+}
+
+/// Returns what the clocks of `zone` show at an origin.
+fn read_local_origin(origin: &Node, zone: &Zone, input: &Relation) -> Option<i64> {
+    let read = |text: &str, zone: Option<&Zone>| Some(parse_precise(text, zone)?.micros()?.div_euclid(1000));
+    let text = match origin {
+        Node::Instant(text) => {
+            return Some(zone.to_local_ms(read(text, input.declared_zone.as_ref().or(Some(zone)))?));
+        }
+        // In a job without a zone, the binder has given the literal that of UTC.
+        Node::Timestamp(text) if !input.has_zone => text.trim_end_matches('Z'),
+        Node::Timestamp(text) | Node::Text(text) | Node::Date { text, .. } => text.as_str(),
+        _ => return None,
+    };
+    read(text, None).map(|ms| zone.to_local_ms(ms)).or_else(|| read(text, Some(&Zone::utc())))
 }
 
 /// Returns the start of a window on the clock that the windows follow: that of `zone` for whole days, or else UTC.

@@ -9,6 +9,8 @@ use serde::{Serialize, Serializer};
 
 /// The years -9000 to 9000, approximately. Beyond them, the offset at the nearer bound applies.
 const RULE_RANGE_SECONDS: (i64, i64) = (-346_000_000_000, 222_000_000_000);
+/// January 1 and July 1, 2025, at which a zone has its offsets of winter and summer.
+const SEASONS_MS: [i64; 2] = [1_735_689_600_000, 1_751_328_000_000];
 
 /// An IANA time zone or a fixed offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +68,13 @@ impl Zone {
         let local = clamp_to_second(local_ms);
         let instant = self.rules.to_ambiguous_timestamp(Offset::UTC.to_datetime(local)).compatible();
         local_ms.saturating_add((instant.unwrap_or(local).as_second() - local.as_second()) * 1000)
+    }
+
+    /// Returns whether steps of elapsed time begin at the same local times as steps on the wall clock. A shift of the
+    /// steps may make up for the zone's offset, but not for a change of its clocks.
+    pub(crate) fn keeps_steps(&self, step_ms: i64, is_shifted: bool) -> bool {
+        let [january, july] = SEASONS_MS.map(|at| self.offset_ms(at).checked_rem_euclid(step_ms));
+        january == july && (january == Some(0) || is_shifted)
     }
 
     /// Returns the first instant at which the clock shows `local_ms` or a later time. Unlike [`Self::to_utc_ms`], it is

@@ -30,6 +30,8 @@ pub(super) enum ScalarType {
     Integer,
     /// Without a time zone.
     Timestamp,
+    /// `timestamptz`.
+    Instant,
     Json,
     Other,
 }
@@ -41,6 +43,7 @@ impl TargetType {
         let scalar = match if is_array { element_output } else { output } {
             "int2out" | "int4out" | "int8out" => ScalarType::Integer,
             "timestamp_out" => ScalarType::Timestamp,
+            "timestamptz_out" => ScalarType::Instant,
             "json_out" | "jsonb_out" => ScalarType::Json,
             _ => ScalarType::Other,
         };

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use super::conversion::ScalarType;
 use super::dates::{Origin, find_applied_zone, trace_origin};
 use super::session::Session;
 use super::sql::{Statements, literal};
@@ -33,6 +34,8 @@ struct Candidate {
 #[derive(Default)]
 pub(super) struct LocalTimes {
     candidates: Vec<Candidate>,
+    /// The output columns that have the local times of a zone other than UTC.
+    shifted: Vec<String>,
     /// Under older rules, a time may be a wall clock that the job has computed itself.
     may_convert: bool,
     /// By column.
@@ -42,9 +45,12 @@ pub(super) struct LocalTimes {
 
 impl LocalTimes {
     pub(super) fn new(job: &Job) -> Self {
+        let times = job.output_columns().into_iter().filter(|column| column.kind.is_time());
+        let shifted = times.map(|column| column.name).filter(|name| job.has_shifted_times(name)).collect();
+
         // Debezium's timestamps are wall clocks already.
         if job.source.is_change_stream() {
-            return Self::default();
+            return Self { shifted, ..Self::default() };
         }
 
         let may_hold_instants = |column: &Column| {
@@ -53,6 +59,7 @@ impl LocalTimes {
         let columns = job.output_columns().into_iter().filter(may_hold_instants);
         Self {
             candidates: columns.map(|column| Candidate::new(job, column)).collect(),
+            shifted,
             may_convert: job.rules.applies(Correction::JobZone),
             ..Self::default()
         }
@@ -90,6 +97,19 @@ impl LocalTimes {
             note => self.note = note.or_else(|| self.candidates.iter().find_map(describe)),
         }
         Ok(())
+    }
+
+    /// Returns the note for a local time that goes into a `timestamptz` column.
+    pub(super) fn describe_shifted(&self, statements: &Statements) -> Option<String> {
+        let types = &statements.target_columns.types;
+        let holds_instants =
+            |name: &&String| types.get(*name).is_some_and(|target| target.scalar == ScalarType::Instant);
+        Some(format!(
+            "column `{}` is a `timestamptz` in the table, and takes the local time from `AT TIME ZONE` for UTC, so \
+             it gets another instant; select the time without `AT TIME ZONE`, or convert it back with a second one \
+             or with `to_utc`",
+            self.shifted.iter().find(holds_instants)?.escape_debug()
+        ))
     }
 
     /// Replaces the records of the job's columns, if the table is empty and the user may.

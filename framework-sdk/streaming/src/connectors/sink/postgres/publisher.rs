@@ -210,7 +210,12 @@ impl Publisher for PostgresPublisher {
     }
 
     fn list_notes(&self) -> Vec<String> {
-        let notes = [self.dates.note(), self.local_times.note.clone(), self.row_security_note.clone()];
+        let notes = [
+            self.dates.note(),
+            self.local_times.note.clone(),
+            self.local_times.describe_shifted(&self.statements),
+            self.row_security_note.clone(),
+        ];
         notes.into_iter().flatten().collect()
     }
 }

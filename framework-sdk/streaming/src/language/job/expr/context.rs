@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cast::{CastSize, CastTarget};
 use super::parser::parse_term;
 use super::term::Term;
-use super::zoned::Clock;
+use super::zoned::{Clock, Reading};
 use crate::language::job::{Aggregate, AggregateFunction, Correction, Job, Operator, Rules, RulesVersion};
 use crate::language::time::Zone;
 use crate::language::value::{Column, Type};
@@ -32,6 +32,7 @@ pub(crate) struct Usage {
 #[derive(Clone, Default)]
 struct ColumnFacts {
     clock: Clock,
+    reading: Reading,
     /// See [`Term::is_extracted`].
     is_extracted: bool,
 }
@@ -57,6 +58,7 @@ impl Context {
             Operator::Map(output, term) => {
                 let facts = ColumnFacts {
                     clock: if output.kind.is_time() { self.find_clock(term, columns) } else { Clock::Job },
+                    reading: self.find_reading(term, columns),
                     is_extracted: self.is_extracted(term, columns),
                 };
                 self.facts.insert(output.name.clone(), facts);
@@ -103,7 +105,8 @@ impl Context {
         if aggregate.zone.is_some() || aggregate.window.has_whole_days() {
             let clock = Clock::Own(aggregate.zone.clone().unwrap_or_else(Zone::utc));
             for bound in ["window_start", "window_end"] {
-                facts.insert(bound.to_owned(), ColumnFacts { clock: clock.clone(), is_extracted: false });
+                facts
+                    .insert(bound.to_owned(), ColumnFacts { clock: clock.clone(), ..ColumnFacts::default() });
             }
         }
 
@@ -165,6 +168,10 @@ impl Context {
         term.find_clock(zone, &|index| self.facts_of(&columns[index].name).clock)
     }
 
+    pub(super) fn find_reading(&self, term: &Term, columns: &[Column]) -> Reading {
+        term.find_reading(&|index| self.facts_of(&columns[index].name).reading)
+    }
+
     pub(super) fn is_extracted(&self, term: &Term, columns: &[Column]) -> bool {
         term.is_extracted(&|index| self.facts_of(&columns[index].name).is_extracted)
     }
@@ -193,22 +200,31 @@ impl Job {
     /// Returns the zone in which a cast would find the day of an output column, unless that is UTC.
     pub(crate) fn find_output_zone(&self, name: &str) -> Option<Zone> {
         let context = self.output_context();
-        context.use_zone(&self.find_output_clock(&context, name))
+        context.use_zone(&self.find_output_facts(&context, name).clock)
     }
 
     /// Returns whether an output column is read in UTC whatever the job's zone, like the result of `AT TIME ZONE`.
     pub(crate) fn is_read_in_utc(&self, name: &str) -> bool {
-        matches!(self.find_output_clock(&self.output_context(), name), Clock::Own(zone) if zone.is_utc())
+        matches!(self.find_output_facts(&self.output_context(), name).clock, Clock::Own(zone) if zone.is_utc())
     }
 
-    fn find_output_clock(&self, context: &Context, name: &str) -> Clock {
+    /// Returns whether an output column has the local times of a zone other than UTC, as `AT TIME ZONE` gives them.
+    pub(crate) fn has_shifted_times(&self, name: &str) -> bool {
+        self.find_output_facts(&self.output_context(), name).reading == Reading::ShiftedClock
+    }
+
+    fn find_output_facts(&self, context: &Context, name: &str) -> ColumnFacts {
         let selected = self.aggregate.as_ref().and_then(|aggregate| {
             let (_, text) =
                 aggregate.selection.expressions.select.iter().find(|(own, _)| own.name == name)?;
             let columns = aggregate.group_columns(self.pipeline_columns());
             let (term, _) = parse_term(text, &columns, context).ok()?;
-            Some(context.find_clock(&term, &columns))
+            Some(ColumnFacts {
+                clock: context.find_clock(&term, &columns),
+                reading: context.find_reading(&term, &columns),
+                is_extracted: context.is_extracted(&term, &columns),
+            })
         });
-        selected.unwrap_or_else(|| context.facts_of(name).clock)
+        selected.unwrap_or_else(|| context.facts_of(name))
     }
 }

@@ -26,6 +26,7 @@ mod operand;
 mod operators;
 mod zoning;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use self::operators::OTHER_OPERATORS;
@@ -98,6 +99,7 @@ pub(super) fn find_warnings(text: &str, columns: &[Column], context: &Context) -
         let mistakes = constant.into_iter().chain(parser.find_misquoted_column(parser.tokens));
         let mistakes =
             mistakes.chain(find_ambiguous_index(parser.tokens)).chain(find_json_path(parser.tokens));
+        let mistakes = mistakes.chain(parser.zone_warnings.take());
         Ok(mistakes.chain(parser.differences.iter().map(|difference| difference.describe())).collect())
     });
     warnings.unwrap_or_default()
@@ -178,6 +180,7 @@ fn parse_under<T>(
         has_constant_test: false,
         misquoted_test: None,
         differences: BTreeSet::new(),
+        zone_warnings: RefCell::default(),
     };
 
     let parsed = rule(&mut parser).map_err(|error| match parser.find_misquoted_column(&tokens) {
@@ -205,6 +208,8 @@ struct Parser<'a> {
     /// The hint for a constant test with a literal that was meant as a column.
     misquoted_test: Option<String>,
     differences: BTreeSet<Difference>,
+    /// The warnings about how the job's zone applies.
+    zone_warnings: RefCell<BTreeSet<String>>,
 }
 
 impl<'a> Parser<'a> {

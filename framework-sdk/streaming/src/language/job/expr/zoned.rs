@@ -68,7 +68,56 @@ pub(super) enum Clock {
     Own(Zone),
 }
 
+/// What the value of a time stands for. Unlike its [`Clock`], this decides only warnings.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Reading {
+    #[default]
+    Instant,
+    /// The local time in UTC, which has the value of its instant.
+    UtcClock,
+    /// The local time in another zone.
+    ShiftedClock,
+}
+
 impl Term {
+    /// Returns whether a time derives from the result of `timezone`.
+    pub(super) fn find_reading(&self, of_column: &dyn Fn(usize) -> Reading) -> Reading {
+        let of = |term: &Self| term.find_reading(of_column);
+        let (function, arguments) = match self {
+            Self::Column(index) => return of_column(*index),
+            Self::Case { branches, otherwise, .. } => {
+                return branches.iter().map(|(_, then)| of(then)).fold(of(otherwise), Reading::max);
+            }
+            Self::Call { function, arguments } => (&**function, arguments),
+            _ => return Reading::Instant,
+        };
+
+        let of_any = || arguments.iter().map(of).max().unwrap_or_default();
+        match function {
+            ScalarFunction::AddMillis(_)
+            | ScalarFunction::NullIf
+            | ScalarFunction::DateTrunc(..)
+            | ScalarFunction::Zoned(ZoneStep::AddInterval { .. }, _) => of(&arguments[0]),
+            ScalarFunction::Convert(cast) | ScalarFunction::TryConvert(cast) if cast.from.is_time() => {
+                of(&arguments[0])
+            }
+            ScalarFunction::Coalesce => of_any(),
+            ScalarFunction::Builtin(builtin) => match (builtin.name(), arguments.first()) {
+                ("timezone", Some(Self::Literal(Value::Text(zone))))
+                    if Zone::from_name(zone).is_some_and(|zone| zone.is_utc()) =>
+                {
+                    Reading::UtcClock
+                }
+                ("timezone", _) => Reading::ShiftedClock,
+                ("+" | "-", Some(time)) => of(time),
+                ("date_bin" | "time_bucket", _) => of(&arguments[1]),
+                ("greatest" | "least", _) => of_any(),
+                _ => Reading::Instant,
+            },
+            _ => Reading::Instant,
+        }
+    }
+
     /// Returns whether each value is known to be the only instant with its local time, as the start of a day is.
     pub(crate) fn starts_day(&self) -> bool {
         let Self::Call { function, arguments } = self else { return false };
@@ -125,7 +174,16 @@ impl Term {
             ScalarFunction::Builtin(builtin) => match builtin.name() {
                 "timezone" => Clock::Own(Zone::utc()),
                 "+" | "-" => of(&arguments[0]),
-                "date_bin" => of(&arguments[1]),
+                "date_bin" => match &arguments[..] {
+                    [Self::Literal(Value::Interval(step)), _, _, Self::Literal(Value::Text(zone))] => {
+                        match Zone::from_name(zone) {
+                            Some(zone) if zone.is_utc() && !follows_wall_clock(*step) => of(&arguments[1]),
+                            Some(zone) if zone != *job_zone => Clock::Own(zone),
+                            _ => Clock::Written,
+                        }
+                    }
+                    _ => of(&arguments[1]),
+                },
                 "time_bucket" => match &arguments[..] {
                     [Self::Literal(Value::Interval(width)), .., Self::Literal(Value::Text(zone))]
                         if follows_wall_clock(*width) =>

@@ -329,3 +329,82 @@ fn hours_without_a_zone_of_their_own_stay_in_utc_with_a_warning() {
         assert_eq!(parse_window("Europe/Berlin", window).topology_hash(), released);
     }
 }
+
+#[tokio::test]
+async fn the_advice_on_hours_in_a_zone_gives_shifts_with_or_without_an_event_time() {
+    let count = |key: &str, from: &str| {
+        let sql = format!(
+            "SELECT hour(s) AS h, n FROM (SELECT {key} AS s, count(*) AS n FROM {from} GROUP BY 1) w ORDER BY 1"
+        );
+        format!("zone = 'Europe/Berlin'\n{}", to_key(&sql))
+    };
+
+    // The second time is no event time, so its bins are ordinary keys.
+    for from in ["source", "(SELECT t + INTERVAL '1 second' AS t FROM source) later"] {
+        for key in [
+            "date_bin(INTERVAL '8 hours', t, TIMESTAMP '2024-01-01 06:00')",
+            "time_bucket(INTERVAL '8 hours', t, INTERVAL '6 hours')",
+            "time_bucket(INTERVAL '8 hours', t, INTERVAL '6 hours', 'Europe/Berlin')",
+        ] {
+            let warnings = parse(&count(key, from)).expression_warnings().concat();
+            assert!(
+                warnings.contains("date_bin(size, time[, offset], 'Europe/Berlin')"),
+                "{key}: {warnings}"
+            );
+        }
+
+        for offset in
+            ["INTERVAL '6 hours'", "TIMESTAMP '2024-07-01 06:00'", "TIMESTAMPTZ '2024-01-01 05:00Z'"]
+        {
+            let keys = count(&format!("date_bin(INTERVAL '8 hours', t, {offset}, 'Europe/Berlin')"), from);
+            assert_eq!(parse(&keys).expression_warnings(), [""; 0], "{keys}");
+            assert_eq!(run(&keys).await, "6,2 14,1 22,6", "{keys}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn date_bin_in_a_zone_gives_the_starts_of_its_windows() {
+    for (size, options, first) in [
+        ("1 hour", "INTERVAL '45 minutes', 'Europe/Berlin'", "2024-10-26T19:45:00Z"),
+        ("3 hours", "'Asia/Kolkata'", "2024-10-26T18:30:00Z"),
+        ("5 hours", "TIMESTAMP '2024-10-26 21:00', 'Europe/Berlin'", "2024-10-26T19:00:00Z"),
+        ("1 week", "'Europe/Berlin'", "2024-10-20T22:00:00Z"),
+        ("1 week", "DATE '2024-01-07', 'Europe/Berlin'", "2024-10-19T22:00:00Z"),
+    ] {
+        let bin = format!("date_bin(INTERVAL '{size}', t, {options}) AS s");
+        let windows =
+            run(&to_key(&format!("SELECT {bin}, count(*) FROM source GROUP BY s ORDER BY 1"))).await;
+        let keys = format!("SELECT s, count(*) FROM (SELECT {bin} FROM source) b GROUP BY s ORDER BY 1");
+        assert!(windows.starts_with(first), "{bin}: {windows}");
+        assert_eq!(run(&to_key(&keys)).await, windows, "{bin}");
+    }
+}
+
+#[tokio::test]
+async fn a_local_time_beside_an_instant_is_warned_of() {
+    let local = "(t AT TIME ZONE 'Europe/Berlin')";
+    let select = |value: &str| {
+        let sql = format!("SELECT {value} AS x FROM (SELECT *, {local} AS l FROM source) s WHERE id = 1");
+        format!("zone = 'Europe/Berlin'\n{}", to_key(&sql))
+    };
+    let is_warned = |value: &str| parse(&select(value)).expression_warnings().concat().contains("an instant");
+
+    for (value, expected) in [
+        ("coalesce(nullif(l, l), {})", "2024-10-26T21:59:00Z"),
+        ("CASE WHEN id = 2 THEN l ELSE {} END", "2024-10-26T21:59:00Z"),
+        ("least(l + INTERVAL '1 hour', {})", "2024-10-26T21:59:00Z"),
+        ("l = {}", "true"),
+        ("{} - date_trunc('hour', l) = INTERVAL '59 minutes'", "true"),
+    ] {
+        assert!(is_warned(&value.replace("{}", "t")), "{value}");
+
+        let advised = value.replace("{}", local);
+        assert!(!is_warned(&advised), "{value}");
+        assert_eq!(run(&select(&advised)).await, expected, "{value}");
+    }
+    for value in ["l > TIMESTAMP '2024-01-01'", "l > '2024-01-01'", "l > t::date", "l > date_trunc('day', t)"]
+    {
+        assert!(!is_warned(value), "{value}");
+    }
+}

@@ -1,4 +1,4 @@
-//! `time_bucket`, with the origins that DuckDB gives it.
+//! `time_bucket`, with the origins that DuckDB gives it, and `date_bin` on the clocks of a zone.
 
 use super::{Arguments, Call, Outcome, Prepared, invalid};
 use crate::language::job::expr::calendar::{add_interval, join_day, negate_interval, split_day, to_local};
@@ -6,7 +6,9 @@ use crate::language::job::expr::parser::ParseError;
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::TypedTerm;
 use crate::language::job::expr::{EvalError, OUT_OF_RANGE};
-use crate::language::time::{BUCKET_ORIGIN_MS, DAY_US, Zone, civil_of_days, days_of_civil};
+use crate::language::time::{
+    BUCKET_ORIGIN_MS, DAY_MS, DAY_US, HOUR_MS, Zone, civil_of_days, days_of_civil, find_first_step,
+};
 use crate::language::value::{Interval, Type, Value};
 
 /// Buckets on one clock, in microseconds.
@@ -43,6 +45,44 @@ pub(super) fn resolve_bucket(call: Call) -> Result<TypedTerm, ParseError> {
     let prepared = Prepared::Zone(call.zone(call.arguments.len() - 1)?);
     let kind = if call.type_of(1) == Some(Type::Date) { Type::Date } else { call.kind };
     Call { kind, prepared, ..call }.strict(evaluate)
+}
+
+/// Resolves `date_bin(size, time, offset, 'zone')`, which gives the starts of the windows with those arguments.
+pub(super) fn resolve_local_bin(call: Call) -> Result<TypedTerm, ParseError> {
+    let read_ms = |index: usize| match call.arguments[index].term {
+        Term::Literal(Value::Interval(span)) if span.months == 0 && span.micros % 1000 == 0 => {
+            Some(span.span_micros() / 1000)
+        }
+        _ => None,
+    };
+    if read_ms(0).is_none_or(|size| size % i128::from(HOUR_MS) != 0) || read_ms(2).is_none() {
+        let message =
+            "`date_bin` in a zone needs a literal size of whole hours, and a literal offset without months";
+        return Err(ParseError(message.to_owned()));
+    }
+
+    Call { prepared: Prepared::Zone(call.zone(3)?), ..call }.strict(|args| {
+        let [size, time, offset] =
+            [args.interval(0).span_micros(), args.time(1), args.interval(2).span_micros()]
+                .map(|micros| i64::try_from(micros.div_euclid(1000)).or(Err(OUT_OF_RANGE)));
+        args.to_time(Some(i128::from(find_local_bin(size?, time?, offset?, &*args.zone(3)?)) * 1000))
+    })
+}
+
+/// All arguments are milliseconds. Around a change of the clocks, they can show a time of an adjacent step.
+fn find_local_bin(size: i64, time: i64, offset: i64, zone: &Zone) -> i64 {
+    let to_instant =
+        |local| if size % DAY_MS == 0 { zone.to_utc_ms(local) } else { zone.find_first_instant(local) };
+    let local = zone.to_local_ms(time);
+    let mut start = local - (local - find_first_step(size) - offset).rem_euclid(size);
+
+    if time < to_instant(start) {
+        return to_instant(start - size);
+    }
+    while time >= to_instant(start + size) {
+        start += size;
+    }
+    to_instant(start)
 }
 
 fn check_width(width: Interval) -> Result<(), EvalError> {

@@ -108,9 +108,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         names: &["date_bin"],
-        signatures: &["interval, time[, time] -> time"],
+        signatures: &["interval, time[, time] -> time", "interval, time, interval, 'zone' -> time"],
         description: "The start of the step that has this time. Steps begin at the last argument, or in \
-                      1970. In `GROUP BY`, it is a window.",
+                      1970. With a zone, they follow its clocks, after an optional offset. In `GROUP BY`, it is a \
+                      window.",
         example: (
             "date_bin(INTERVAL '15 minutes', TIMESTAMP '2024-03-01 10:44', TIMESTAMP '2001-01-01')",
             "2024-03-01T10:30:00Z",
@@ -316,6 +317,10 @@ fn resolve_bin(call: Call) -> Result<TypedTerm, ParseError> {
     if let Term::Literal(Value::Interval(step)) = call.arguments[0].term {
         measure_step(step).map_err(|error| ParseError(error.to_string()))?;
     }
+    if call.arguments.len() == 4 {
+        return super::buckets::resolve_local_bin(call);
+    }
+
     call.strict(|args| {
         let since_origin = args.time(1) - args.time(2);
         args.to_time(Some(args.time(1) - since_origin.rem_euclid(measure_step(args.interval(0))?)))

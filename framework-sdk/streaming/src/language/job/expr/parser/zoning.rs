@@ -12,9 +12,9 @@ use crate::language::job::expr::lexer::Token;
 use crate::language::job::expr::scalar_functions::ScalarFunction;
 use crate::language::job::expr::term::Term;
 use crate::language::job::expr::typed::TypedTerm;
-use crate::language::job::expr::zoned::{Clock, ZoneStep};
-use crate::language::time::{self, DAY_US, TimeParser, Zone};
-use crate::language::value::{Type, Value};
+use crate::language::job::expr::zoned::{Clock, Reading, ZoneStep};
+use crate::language::time::{self, DAY_US, HOUR_MS, TimeParser, Zone};
+use crate::language::value::{Interval, Type, Value};
 
 /// The functions of one time that take a zone after it.
 const FIELD_FUNCTIONS: [&str; 10] =
@@ -69,12 +69,50 @@ impl Parser<'_> {
             return Ok(());
         }
 
+        self.check_readings(terms);
         let has_wall_clock = terms.iter().any(|term| self.clock_of(term) == Clock::Own(Zone::utc()));
         for term in terms {
             let old = take(term);
             *term = if has_wall_clock { self.to_written(old) } else { self.to_instant(old)? };
         }
         Ok(())
+    }
+
+    /// Warns of a local time beside an instant that [`Self::align`] does not take to the wall clock.
+    fn check_readings(&self, terms: &[TypedTerm]) {
+        let Some(zone) = self.context.zone.as_ref().filter(|zone| !zone.is_utc()) else { return };
+        let times = terms.iter().filter(|term| is_time(term));
+        let (local, instants): (Vec<_>, Vec<_>) = times.partition(|time| self.is_local(time));
+
+        if !local.is_empty() && instants.iter().any(|time| self.clock_of(time) != Clock::Written) {
+            self.zone_warnings.borrow_mut().insert(format!(
+                "the local time from `AT TIME ZONE` meets an instant, which then counts in UTC, unlike in \
+                 PostgreSQL; convert each instant, as in `t AT TIME ZONE '{}'`, or none",
+                zone.name()
+            ));
+        }
+    }
+
+    /// Warns of steps of elapsed hours that do not keep their times on the clocks of `zone`.
+    fn check_hours(&self, step: &TypedTerm, time: &TypedTerm, zone: Option<&Zone>, has_origin: bool) {
+        let mut step = step.clone();
+        if step.coerce(Type::Interval, self.rules).is_ok()
+            && let Term::Literal(Value::Interval(Interval { months: 0, days, micros })) = step.term
+            && micros % (HOUR_MS * 1000) == 0
+            && micros % DAY_US != 0
+            && let Some(zone) = zone.filter(|_| is_time(time) && !self.is_local(time))
+            && !zone.keeps_steps(i64::from(days) * (DAY_US / 1000) + micros / 1000, has_origin)
+        {
+            let name = zone.name();
+            self.zone_warnings.borrow_mut().insert(format!(
+                "these hours are counted in UTC, not on the clocks of {name}; choose with \
+                 date_bin(size, time[, offset], '{name}') or 'UTC', where the offset is an interval from midnight"
+            ));
+        }
+    }
+
+    fn is_local(&self, time: &TypedTerm) -> bool {
+        self.context.find_reading(&time.term, self.columns) != Reading::Instant
     }
 
     /// Returns the call of a function or an operator.
@@ -84,7 +122,13 @@ impl Parser<'_> {
             ("current_date", []) => return self.today(),
             ("+" | "-", [_, _]) => return self.resolve_sum(name, arguments),
             ("date_bin", [_, _, ..]) => return self.resolve_bin(arguments),
-            ("time_bucket", [_, times @ ..]) => self.find_bucket_zone(times)?,
+            ("time_bucket", [width, times @ ..]) => {
+                if let Some(time) = times.first() {
+                    let named = times.last().and_then(read_zone);
+                    self.check_hours(width, time, named.as_ref().or(self.context.zone.as_ref()), true);
+                }
+                self.find_bucket_zone(times)?
+            }
             ("age", [time]) => return self.resolve_in_zone(name, vec![self.today()?, take(time)]),
             ("age" | "time_of_day", times) => {
                 for time in times {
@@ -176,6 +220,15 @@ impl Parser<'_> {
     /// Steps of whole days follow the wall clock, unless their origin is an instant.
     fn resolve_bin(&self, mut arguments: Vec<TypedTerm>) -> ParseResult {
         arguments[0].coerce(Type::Interval, self.rules)?;
+        if arguments[2..].last().and_then(read_zone).is_some() {
+            if arguments.len() == 3 {
+                let offset = Term::Literal(Value::Interval(Interval::default()));
+                arguments.insert(2, TypedTerm { term: offset, kind: Some(Type::Interval) });
+            }
+            arguments[1] = self.to_instant(take(&mut arguments[1]))?;
+            return resolve("date_bin", arguments, self.rules);
+        }
+
         let has_whole_days = matches!(
             arguments[0].term,
             Term::Literal(Value::Interval(step)) if step.span_micros() % i128::from(DAY_US) == 0
@@ -184,6 +237,10 @@ impl Parser<'_> {
             Some(text) => !lacks_offset(text),
             None => is_time(origin) && self.clock_of(origin) == Clock::Job,
         });
+
+        if !has_fixed_origin {
+            self.check_hours(&arguments[0], &arguments[1], self.context.zone.as_ref(), arguments.len() > 2);
+        }
 
         let zone = if has_whole_days && !has_fixed_origin { self.zone_of(&arguments[1]) } else { None };
         if zone.is_none() {
@@ -267,6 +324,10 @@ fn take(value: &mut TypedTerm) -> TypedTerm {
 
 fn is_time(value: &TypedTerm) -> bool {
     value.kind.is_some_and(Type::is_time)
+}
+
+fn read_zone(argument: &TypedTerm) -> Option<Zone> {
+    Zone::from_name(argument.as_text_literal()?)
 }
 
 fn lacks_offset(text: &str) -> bool {

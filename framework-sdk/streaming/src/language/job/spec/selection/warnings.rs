@@ -7,8 +7,6 @@ use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkCapabili
 use crate::language::time::HOUR_MS;
 
 const WEEK_MS: i64 = 7 * 86_400_000;
-/// January 1 and July 1, 2025, at which a zone has its offsets of winter and summer.
-const SEASONS_MS: [i64; 2] = [1_735_689_600_000, 1_751_328_000_000];
 
 /// Returns whether an expression has `name` as a whole word.
 pub(super) fn mentions(expression: &str, name: &str) -> bool {
@@ -132,10 +130,7 @@ impl Job {
             return None;
         };
 
-        // An offset may make up for that of the zone, but not for a change of its clocks.
-        let [january, july] = SEASONS_MS.map(|at| zone.offset_ms(at).rem_euclid(every_ms));
-        let is_aligned = january == july && (january == 0 || offset_ms != 0);
-        if is_aligned || size_ms % HOUR_MS != 0 || every_ms % HOUR_MS != 0 {
+        if zone.keeps_steps(every_ms, offset_ms != 0) || size_ms % HOUR_MS != 0 || every_ms % HOUR_MS != 0 {
             return None;
         }
 
@@ -145,8 +140,9 @@ impl Job {
         file.get("window")?.get("zone").is_none().then(|| {
             format!(
                 "window: these hours are counted in UTC, not on the clocks of {name}; {first}choose '{name}' or \
-                 'UTC' in `window.zone`, or as the last argument of date_bin or hop; an offset then counts from that \
-                 zone's midnight"
+                 'UTC': in SQL, group by date_bin(size, time[, offset], '{name}'), also in place of time_bucket, or \
+                 append the zone to hop; without SQL, set `window.zone`; an offset then counts from that zone's \
+                 midnight"
             )
         })
     }

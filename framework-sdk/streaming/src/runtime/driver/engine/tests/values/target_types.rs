@@ -161,3 +161,24 @@ async fn arrays_and_whole_numbers_arrive_however_a_batch_is_loaded() {
         assert_eq!(query(&url, &select).await, expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_local_time_in_a_column_of_instants_has_a_note() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let noon = at(&["2024-07-01 12:00:00"]);
+
+    for (table, value, is_noted, stored) in [
+        ("shifted", "at AT TIME ZONE 'Europe/Berlin'", true, "12:00:00"),
+        ("grouped", "date_trunc('hour', max(at AT TIME ZONE 'Europe/Berlin'))", true, "12:00:00"),
+        ("plain", "at", false, "10:00:00"),
+        ("back", "at AT TIME ZONE 'Europe/Berlin' AT TIME ZONE 'Europe/Berlin'", false, "10:00:00"),
+        ("utc", "at AT TIME ZONE 'UTC'", false, "10:00:00"),
+    ] {
+        query(&url, &format!("CREATE TABLE {table} (c timestamptz)")).await;
+        let settings = format!("{TIMES}\nsql = \"SELECT {value} AS c FROM source\"");
+        let note = run(&url, table, table, &settings, &noon).await.unwrap();
+        assert_eq!(note.contains("without `AT TIME ZONE`"), is_noted, "{value}: {note}");
+        assert_eq!(query(&url, &format!("SELECT (c AT TIME ZONE 'UTC')::time FROM {table}")).await, stored);
+    }
+}
