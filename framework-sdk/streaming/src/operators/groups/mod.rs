@@ -290,7 +290,7 @@ impl GroupTable {
     }
 
     /// Returns the groups that were updated since the last call. For sessions, see [`Self::select_current_sessions`].
-    pub(crate) fn take_updated(&mut self, confirmed_ms: i64, keeps_earlier: bool) -> Vec<GroupId> {
+    pub(crate) fn take_updated(&mut self, keeps_earlier: bool) -> Vec<GroupId> {
         let mut ids = std::mem::take(&mut self.updated);
         // A session that was merged into another is represented by that one.
         ids.retain(|id| self.records.has_status(*id, Status::Updated));
@@ -299,7 +299,7 @@ impl GroupTable {
         }
 
         if self.layout.has_sessions {
-            self.select_current_sessions(&mut ids, confirmed_ms, keeps_earlier);
+            self.select_current_sessions(&mut ids, keeps_earlier);
         }
         ids
     }

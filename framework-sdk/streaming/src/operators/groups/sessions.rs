@@ -6,8 +6,6 @@
 //! dropped. So a later record never touches an emitted session, and replaying all deltas since the last base yields the
 //! same sessions.
 
-use std::cmp::Reverse;
-
 use super::{GroupId, GroupTable};
 use crate::operators::Overflow;
 
@@ -67,31 +65,15 @@ impl GroupTable {
         Ok(id)
     }
 
-    /// Replaces updated sessions by the current session of each of their keys. That is the latest one, except that one
-    /// which starts after `confirmed_ms` may be an outlier's, and counts only if no other is updated. With
-    /// `keeps_earlier`, the updated sessions before the current one stay too.
-    pub(super) fn select_current_sessions(
-        &self,
-        ids: &mut Vec<GroupId>,
-        confirmed_ms: i64,
-        keeps_earlier: bool,
-    ) {
-        let is_kept = |id: &GroupId| keeps_earlier && self.records.identity(*id).0 <= confirmed_ms;
-        let earlier: Vec<GroupId> = ids.iter().copied().filter(is_kept).collect();
-
-        let mut has_unconfirmed = false;
+    /// Replaces updated sessions by the latest session of each of their keys. With `keeps_earlier`, they stay too.
+    ///
+    /// The latest one counts even if its time is unconfirmed: its row may have been written, and an earlier total must
+    /// not replace that.
+    pub(super) fn select_current_sessions(&self, ids: &mut Vec<GroupId>, keeps_earlier: bool) {
+        let earlier = if keeps_earlier { ids.clone() } else { Vec::new() };
         for id in ids.iter_mut() {
             let (start_ms, key) = self.records.identity(*id);
-            has_unconfirmed |= start_ms > confirmed_ms;
-            *id = self.find_session(self.hash(start_ms, key), key, start_ms.max(confirmed_ms)).unwrap_or(*id);
-        }
-
-        if has_unconfirmed {
-            ids.sort_unstable_by_key(|id| {
-                let (start_ms, key) = self.records.identity(*id);
-                (key, start_ms > confirmed_ms, Reverse(start_ms))
-            });
-            ids.dedup_by_key(|id| self.records.identity(*id).1);
+            *id = self.find_session(self.hash(start_ms, key), key, i64::MAX).unwrap_or(*id);
         }
 
         ids.extend(earlier);

@@ -49,8 +49,6 @@ pub(crate) struct KeyedState {
     leaderboards: Leaderboards,
     /// The watermark that the state was last advanced to.
     watermark_ms: Option<i64>,
-    /// Later event times may be those of outliers.
-    pub(crate) confirmed_ms: i64,
 }
 
 impl KeyedState {
@@ -70,7 +68,6 @@ impl KeyedState {
             pane_queues: PaneQueues::default(),
             leaderboards: Leaderboards::default(),
             watermark_ms,
-            confirmed_ms: i64::MAX,
         };
         state.set_withholding(withholds_rows)?;
         Ok(state)
@@ -296,9 +293,7 @@ impl KeyedState {
     /// Returns the groups of each shard whose rows may have changed since the last call.
     fn take_updated(&mut self) -> Result<Vec<Vec<GroupId>>, Overflow> {
         let Some(aggregator) = &self.operators.aggregator else { return Ok(Vec::new()) };
-        let take = |shard: &mut ShardContent| {
-            shard.groups.take_updated(self.confirmed_ms, aggregator.emits_earlier_totals)
-        };
+        let take = |shard: &mut ShardContent| shard.groups.take_updated(aggregator.emits_earlier_totals);
         let updated = self.shards.iter_mut().map(take).collect();
         self.leaderboards.update(aggregator, &self.shards, updated)
     }

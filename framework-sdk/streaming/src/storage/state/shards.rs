@@ -130,11 +130,6 @@ impl ShardedState {
         Ok(windows)
     }
 
-    /// See [`KeyedState::confirmed_ms`].
-    pub(crate) fn set_confirmed_time(&mut self, confirmed_ms: i64) {
-        self.memory.confirmed_ms = confirmed_ms;
-    }
-
     /// Lets [`Self::save`] keep more deltas, for a job whose input ends. It has no effect on the masters, which have
     /// little room, nor with sessions or seen keys, which a new driver would load even if they have expired.
     pub(crate) fn defer_compaction(&mut self) {

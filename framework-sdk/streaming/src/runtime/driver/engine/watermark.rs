@@ -162,9 +162,6 @@ impl<S, X, P> Engine<S, X, P> {
         self.time.progress =
             tracker.find_progress(&policy, &self.build_context(&position, plan.batch_time_ms, stamp));
         self.report_records_ahead();
-        if let Some(shards) = &mut self.shards {
-            shards.set_confirmed_time(tracker.find_horizon().unwrap_or(i64::MAX));
-        }
 
         let next_ms = self.find_watermark(&self.time.progress, plan.end_of_input);
         let may_guess = policy.waits_for_confirmation() && !plan.end_of_input;

@@ -258,6 +258,22 @@ async fn the_repair_of_late_records_never_replaces_a_row_by_a_part_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_straggler_that_is_not_late_replaces_no_newer_total_in_a_table() {
+    let Some(server) = Postgres::start().await else { return };
+    let url = server.url();
+    let workspace = Workspace::new();
+    let aggregate = WINDOWS.replace("window.size = \"1m\"", "aggregate.expire_after = '1m'");
+    let aggregate = aggregate + "\naggregate.select = [{ map = '1', as = 'id' }, { column = 'n' }]";
+    let job = workspace.job(&[&describe_table(&url, "'id'"), &aggregate], &[]);
+    workspace.add("a.csv", [10, 10, 75]);
+    run(&job, 3).await.unwrap();
+    workspace.add("b.csv", [14]);
+
+    assert_eq!(run(&job, 4).await.unwrap(), 0);
+    assert_eq!(Postgres::query(&url, "SELECT n FROM t").await.concat(), ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_record_replaces_no_total_or_updated_row_after_a_reset() {
     for (grouping, key) in [
         ("aggregate.expire_after = '1m'", "'id'"),

@@ -205,24 +205,16 @@ impl Workload {
             }
             reached_ms = reached_ms.max(tracker.observe(&[times], policy, &context).remove(""));
             watermark = reached_ms.min(tracker.latest_ms()).unwrap() / 3_600_000 - DELAY_HOURS;
-            let horizon = tracker.find_horizon().unwrap() / 3_600_000;
             let gap = match self.grouping {
                 Grouping::Running => i64::MAX,
                 Grouping::Expiring => GAP_HOURS,
                 _ => continue,
             };
-            // A run of outliers counts only if no other is updated.
-            let is_plausible = |run: &&Vec<Record>| run.iter().any(|r| r.hour <= horizon);
             let is_updated = |run: &&Vec<Record>| run.iter().any(|r| r.seq >= batch[0].seq);
             for key in updated {
                 let runs = split_runs(&kept, key, gap);
-                let current = match runs.iter().filter(is_plausible).find(is_updated) {
-                    Some(_) => runs.iter().rfind(is_plausible),
-                    None => runs.iter().rfind(is_updated),
-                };
-                let current = current.unwrap();
-                let earlier = runs.iter().take_while(|run| run[0].seq != current[0].seq);
-                let written = earlier.filter(is_plausible).filter(is_updated).chain([current]);
+                let (current, earlier) = runs.split_last().unwrap();
+                let written = earlier.iter().filter(is_updated).chain([current]);
                 outcome.rows.extend(written.cloned().map(summarize));
             }
         }

@@ -3,10 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
 use crate::language::job::Job;
 use crate::runtime::driver::NoProbe;
 use crate::runtime::driver::engine::tests::engine::{Fixture, write};
 use crate::storage::Disk;
+use crate::testing::seeds;
 use crate::tools::local::{published_files, run_generation};
 
 const EXPIRING: &str = "SELECT k, count(*) FROM source GROUP BY k, expire_after(INTERVAL '10 seconds')";
@@ -16,22 +20,31 @@ const WINDOWS: &str = "SELECT extract(epoch FROM window_start)::bigint AS s, k, 
 struct Stream {
     fixture: Fixture,
     delay: &'static str,
+    max_idle: &'static str,
+    batch_records: usize,
     input: String,
     read_files: usize,
 }
 
 impl Stream {
     fn new(delay: &'static str) -> Self {
-        Self { fixture: Fixture::new(), delay, input: String::new(), read_files: 0 }
+        Self {
+            fixture: Fixture::new(),
+            delay,
+            max_idle: "0s",
+            batch_records: 100_000,
+            input: String::new(),
+            read_files: 0,
+        }
     }
 
     fn build_job(&self, sql: &str) -> Job {
         let text = format!(
             "name = 'revised'\nsql = \"{sql}\"\nsink = {{ kind = 'files', path = 'out' }}\ncheckpoint.path = 'state'
-            [source]\nkind = 'files'\npath = 'in'
+            batch.max_records = {}\n[source]\nkind = 'files'\npath = 'in'
             columns = [{{ name = 'n', type = 'int' }}, {{ name = 'k' }}, {{ name = 't', type = 'int' }}]
-            event_time = {{ column = 't', format = 'unix_ms', max_idle = '0s', watermark_delay = '{}' }}",
-            self.delay
+            event_time = {{ column = 't', format = 'unix_ms', max_idle = '{}', watermark_delay = '{}' }}",
+            self.batch_records, self.max_idle, self.delay
         );
         Job::from_toml_str(&text).unwrap().with_base(self.fixture.input("").parent().unwrap()).unwrap()
     }
@@ -57,11 +70,31 @@ impl Stream {
         rows.join(" ")
     }
 
+    fn read_dead_letters(&self) -> String {
+        let files = fs::read_dir(self.fixture.input("../state/dead-letters")).into_iter().flatten();
+        files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect()
+    }
+
+    /// Returns the rows `k, count, min, max` of the totals of a key in order of time, without its late records.
+    fn list_totals(&self, key: &str, expiry: i64) -> Vec<String> {
+        let mut lines: Vec<&str> = self.input.lines().collect();
+        for letter in self.read_dead_letters().lines() {
+            let letter: serde_json::Value = serde_json::from_str(letter).unwrap();
+            let position = lines.iter().position(|line| letter["record"] == *line).unwrap();
+            lines.remove(position);
+        }
+
+        let own = lines.iter().filter_map(|line| line.split_once(&format!(",{key},")));
+        let mut seconds: Vec<i64> = own.map(|(second, _)| second.parse().unwrap()).collect();
+        seconds.sort_unstable();
+
+        let totals = seconds.chunk_by(|a, b| b - a < expiry);
+        totals.map(|run| format!("{key},{},{},{}", run.len(), run[0], run[run.len() - 1])).collect()
+    }
+
     /// Returns the number of late records, after checking that each is kept.
     async fn count_late(&self) -> usize {
-        let files = fs::read_dir(self.fixture.input("../state/dead-letters")).into_iter().flatten();
-        let letters: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-        let count = letters.matches("\"late: ").count();
+        let count = self.read_dead_letters().matches("\"late: ").count();
         assert_eq!(self.fixture.stored_register().await["totals"]["dropped_late"], count);
         count
     }
@@ -84,6 +117,52 @@ async fn a_straggler_of_an_expired_key_is_added_to_its_total_or_is_late() {
         assert_eq!(stream.run(EXPIRING, &[("b", watermark); 20]).await, "b,20");
         assert_eq!(stream.run(EXPIRING, &[("a", straggler)]).await, row, "{straggler} at {watermark}");
         assert_eq!(stream.count_late().await, late, "{straggler} at {watermark}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_straggler_does_not_replace_a_total_whose_time_is_unconfirmed() {
+    let sql = "SELECT k, sum(n) FROM source GROUP BY k, expire_after(INTERVAL '30 seconds')";
+    for delay in ["0s", "1s", "10s", "3m"] {
+        let mut stream = Stream { max_idle: "30s", ..Stream::new(delay) };
+        assert_eq!(stream.run(sql, &[("a", 10), ("a", 45)]).await, "a,10 a,45");
+        assert_eq!(stream.run(sql, &[("a", 14)]).await, "a,24 a,45", "{delay}");
+        assert_eq!(stream.run(sql, &[("a", 46)]).await, "a,91", "{delay}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_row_of_a_key_is_its_newest_total_and_each_record_is_in_a_total_or_late() {
+    for seed in seeds(24) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let expiry = [3, 10, 30][rng.random_range(0..3)];
+        let sql = format!(
+            "SELECT k, count(*), min(n), max(n) FROM source GROUP BY k, expire_after(INTERVAL '{expiry} seconds')"
+        );
+        let mut stream = Stream::new(["0s", "1s", "10s", "3m"][rng.random_range(0..4)]);
+        stream.max_idle = ["0s", "1s", "30s"][rng.random_range(0..3)];
+
+        let mut now = 1000;
+        let mut written = Vec::new();
+        for _ in 0..8 {
+            let mut records = Vec::new();
+            for _ in 0..rng.random_range(1..7) {
+                now += [0, 1, 1, 2, expiry - 1, expiry, expiry * 5][rng.random_range(0..7)];
+                let behind = if rng.random_bool(0.4) { rng.random_range(0..expiry * 6) } else { 0 };
+                records.push((["a", "b"][rng.random_range(0..2)], now - behind));
+            }
+
+            // Each driver runs one batch or several.
+            stream.batch_records = [2, 100][rng.random_range(0..2)];
+            written.extend(stream.run(&sql, &records).await.split_whitespace().map(str::to_owned));
+            stream.count_late().await;
+
+            for key in ["a", "b"] {
+                let totals = stream.list_totals(key, expiry);
+                assert_eq!(written.iter().rfind(|row| row.starts_with(key)), totals.last(), "seed {seed}");
+                assert!(totals.iter().all(|total| written.contains(total)), "seed {seed}: {totals:?}");
+            }
+        }
     }
 }
 

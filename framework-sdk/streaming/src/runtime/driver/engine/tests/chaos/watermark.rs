@@ -166,14 +166,14 @@ async fn a_plan_from_a_slow_clock_does_not_fail_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outlier_does_not_replace_the_running_total_of_its_key() {
+async fn a_jump_begins_a_new_total_of_its_key_unless_it_is_ahead_of_the_clock() {
     let now_ms = unix_time_ms().cast_signed();
     let past_ms = now_ms - 100 * HOUR_MS;
-    for (right_ms, place, deduplicates, total) in [
-        (now_ms, 29, false, "30"),
-        (now_ms, 29, true, "30"),
-        (past_ms, 15, false, "29"),
-        (past_ms, 25, false, "29"),
+    for (right_ms, place, deduplicates, totals) in [
+        (now_ms, 29, false, &["30"][..]),
+        (now_ms, 29, true, &["30"]),
+        (past_ms, 15, false, &["29", "1"]),
+        (past_ms, 25, false, &["29", "1"]),
     ] {
         let fixture = Fixture::new();
         let rows = records(0..30, |n| if n == place { right_ms + 2 * HOUR_MS } else { right_ms });
@@ -191,7 +191,7 @@ async fn an_outlier_does_not_replace_the_running_total_of_its_key() {
         run_for(&fixture, &job, 4, None).await;
 
         let last = published_files(&job.sink.path).unwrap().pop().unwrap();
-        assert_eq!(fs::read_to_string(last).unwrap().lines().last(), Some(total));
+        assert_eq!(fs::read_to_string(last).unwrap().lines().skip(1).collect::<Vec<_>>(), totals);
     }
 }
 
