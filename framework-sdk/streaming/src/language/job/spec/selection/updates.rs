@@ -115,6 +115,28 @@ impl Job {
         })
     }
 
+    /// Returns the warning for a `sink.key` that changes with a running aggregate. It may be meant as a history.
+    pub(super) fn check_changing_key(&self) -> Option<String> {
+        let aggregate = self.aggregate.as_ref().filter(|_| self.revises_rows())?;
+        let name = self.list_sink_key().iter().find(|name| self.can_change(aggregate, name))?;
+
+        let columns = self.output_columns();
+        let advice = match self.list_updated_keys() {
+            Some(keys) if keys.is_empty() => {
+                "select a constant, such as `1 AS id`, and list only that".to_owned()
+            }
+            Some(keys) => {
+                let names: Vec<_> = keys.iter().map(|index| format!("`{}`", columns[*index].name)).collect();
+                format!("list only {}", names.join(", "))
+            }
+            None => "select the grouping keys, and list only those".to_owned(),
+        };
+        Some(format!(
+            "sink.key: `{name}` can change with each update, which then leaves the earlier row in the sink; to keep \
+             only current rows, {advice}"
+        ))
+    }
+
     /// Returns whether an output column can differ between a row and its revision.
     fn can_change(&self, aggregate: &Aggregate, name: &str) -> bool {
         let mut identity = aggregate.list_partition();

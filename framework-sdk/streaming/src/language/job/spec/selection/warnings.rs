@@ -2,6 +2,7 @@
 
 use toml::Table;
 
+use crate::language::job::expr::parser::parse_predicate;
 use crate::language::job::expr::{Operator, quote_name};
 use crate::language::job::{Aggregate, AggregateFunction, Expr, Job, SinkCapability, Window};
 use crate::language::time::HOUR_MS;
@@ -18,11 +19,12 @@ pub(super) fn mentions(expression: &str, name: &str) -> bool {
 }
 
 impl Job {
-    /// Returns the warnings about the job's keys, windows and `having`.
+    /// Returns the warnings about the job's keys, windows and conditions on groups.
     pub(crate) fn group_warnings(&self) -> Vec<String> {
         [
             self.check_rounded_key(),
             self.check_partial_key(),
+            self.check_changing_key(),
             self.check_stale_rows(),
             self.check_weeks(),
             self.check_days().or_else(|| self.check_hours()),
@@ -94,19 +96,24 @@ impl Job {
 
     fn check_stale_rows(&self) -> Option<String> {
         let aggregate = self.aggregate.as_ref()?;
-        let having = aggregate.selection.having.as_ref()?;
         let is_running = matches!(aggregate.window, Window::Running { .. }) && !self.source.finite;
-        if !(is_running || aggregate.emits_updates)
-            || self.list_sink_key().is_empty()
-            || stays_true(having, aggregate)
-        {
+        if !(is_running || aggregate.emits_updates) || self.list_sink_key().is_empty() {
             return None;
         }
 
-        let warning = "aggregate.having: a group that stops matching is not written again, so the sink keeps its last \
-                       row that matched; filter when you query the table, or in PostgreSQL, select the opposite \
-                       condition as the column of `sink.delete_when`";
-        Some(warning.to_owned())
+        // The filter of a live top N has been validated.
+        let filter = aggregate.selection.expressions.filter.as_ref().filter(|_| aggregate.rank.is_none());
+        let columns = aggregate.group_columns(self.pipeline_columns());
+        let filter = filter.and_then(|text| parse_predicate(text, &columns, &self.output_context()).ok());
+        let (key, _) = [("having", &aggregate.selection.having), ("filter", &filter)]
+            .into_iter()
+            .find(|(_, condition)| condition.as_ref().is_some_and(|test| !stays_true(test, aggregate)))?;
+
+        Some(format!(
+            "aggregate.{key}: a group that stops matching is not written again, so the sink keeps its last row that \
+             matched; filter when you query the table, or in PostgreSQL, select the opposite condition as the column \
+             of `sink.delete_when`"
+        ))
     }
 
     fn check_days(&self) -> Option<String> {
@@ -220,6 +227,49 @@ mod tests {
                 "{sql}: {warnings}"
             );
             assert_eq!(warn("", sql), "", "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_sink_key_that_an_update_changes_is_warned_of_with_the_key_to_use() {
+        for (sql, advice, key) in [
+            ("SELECT max(seq) AS m, 1 AS id FROM source", "such as `1 AS id`", "'id'"),
+            (
+                "SELECT seq AS k, amount, count(*) AS m FROM source GROUP BY 1, 2",
+                "only `k`, `amount`",
+                "'k', 'amount'",
+            ),
+            (
+                "SELECT seq + 1 AS k, max(amount) AS m FROM source GROUP BY seq",
+                "select the grouping keys",
+                "'k'",
+            ),
+            (
+                "SELECT DISTINCT ON (seq) seq AS k, amount AS m FROM source ORDER BY seq, amount DESC",
+                "only `k`",
+                "'k'",
+            ),
+        ] {
+            let warnings = warn(&format!(", key = [{key}, 'm']"), sql);
+            assert!(warnings.contains("`m` can change") && warnings.contains(advice), "{sql}: {warnings}");
+            assert_eq!(warn(&format!(", key = [{key}]"), sql), "", "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_filter_that_can_turn_false_is_warned_of() {
+        for (filter, is_finite, is_warned) in
+            [("n < 5", false, true), ("n > 5 and seq < 9", false, false), ("n < 5", true, false)]
+        {
+            let job = Job::from_toml_str(&format!(
+                "name = 'a'
+                source.kind = 'files'\nsource.path = '/in'\nsource.finite = {is_finite}
+                source.columns = [{{ name = 'seq', type = 'int' }}]
+                sink = {{ kind = 'postgres', url = 'postgres://u@h/d', table = 't', key = ['seq'] }}
+                aggregate = {{ keys = ['seq'], values = [{{ function = 'count', as = 'n' }}], filter = '{filter}' }}"
+            ));
+            let warnings = job.unwrap().expression_warnings().concat();
+            assert_eq!(warnings.contains("aggregate.filter: a group that stops"), is_warned, "{filter}");
         }
     }
 
