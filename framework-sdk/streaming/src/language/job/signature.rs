@@ -355,7 +355,9 @@ fn digest_selection(job: &Job) -> Option<String> {
     let conditions: Vec<_> = texts.having.iter().chain(&texts.filter).map(parse).collect();
     let outputs: Vec<_> = texts.select.iter().map(|(_, text)| parse(text)).collect();
     let mut identity = to_json(&(conditions, outputs));
-    if let Some(rank) = aggregate.rank.as_ref().filter(|_| job.revises_rows()) {
+    if job.revises_rows()
+        && let Some(rank) = &aggregate.rank
+    {
         identity += &to_json(&(&rank.ranking, &rank.partition));
     }
     Some(Fact::named(&identity).digest)

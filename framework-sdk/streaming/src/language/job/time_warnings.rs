@@ -179,9 +179,7 @@ impl Job {
     fn check_late_policy(&self) -> Option<String> {
         let warning = "source.event_time.on_late: has no effect, because a record is late only for a window, \
                        `within` or `expire_after`; this job processes every record, however old";
-        // A generator has a fixed policy.
-        let has_key = self.source.event_time.as_ref()?.has_on_late && self.source.generator().is_none();
-        (has_key && !self.has_timed_state()).then(|| warning.to_owned())
+        (self.source.names_late_policy() && !self.has_timed_state()).then(|| warning.to_owned())
     }
 }
 

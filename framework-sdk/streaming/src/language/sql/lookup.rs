@@ -60,7 +60,8 @@ impl LookupJoin<'_> {
         }
         relation.push_operator(operator)?;
 
-        for key in unlisted.into_iter().filter(|_| !self.is_inner) {
+        let nullable_keys = if self.is_inner { Vec::new() } else { Vec::from_iter(unlisted) };
+        for key in nullable_keys {
             let name = self.appends_key().then(|| format!("{prefix}{}", relation.fields[key].name));
             if let Some(name) = name.clone() {
                 appended.push(Column { name, kind: relation.infer_type(&Node::Field(key).into())? });

@@ -182,7 +182,7 @@ impl Board {
 
     /// Returns the sort key of the last member, if the board is full.
     fn find_cutoff(&self, limit: usize) -> Option<&Vec<u8>> {
-        self.0.keys().next_back().filter(|_| self.0.len() == limit)
+        if self.0.len() == limit { self.0.keys().next_back() } else { None }
     }
 }
 

@@ -544,7 +544,7 @@ fn render_list<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
 fn suggest_numeric_keys(messages: &[Message]) -> Option<&'static str> {
     let mut keys = messages.iter().filter_map(Message::raw_key);
     let first = keys.next()?;
-    NumberFormat::suggest(first).filter(|_| keys.all(|key| key.len() == first.len()))
+    if keys.all(|key| key.len() == first.len()) { NumberFormat::suggest(first) } else { None }
 }
 
 fn has_text_keys(messages: &[Message]) -> bool {

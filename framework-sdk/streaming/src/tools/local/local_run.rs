@@ -18,7 +18,7 @@ use crate::connectors::sink::files::FileSink;
 use crate::connectors::sink::files::rolling::read_first_rows;
 use crate::connectors::sink::{PublishError, open_publisher};
 use crate::connectors::source::files::explain_removed_input;
-use crate::language::job::{Job, SinkCapability, SinkTarget};
+use crate::language::job::{Job, SinkCapability};
 use crate::language::value::Value;
 use crate::runtime::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::runtime::environment::DriverOptions;
@@ -120,7 +120,7 @@ impl LocalRun {
         }
 
         // A finite job that sends each day's files elsewhere loses nothing.
-        let loses_results = !job.source.finite || has_local_output(job);
+        let loses_results = !job.source.finite || job.sink.has_local_output();
         if loses_results && let Some(explanation) = explain_removed_input(job)? {
             return Err(LocalRunError::InputRemoved(explanation));
         }
@@ -301,11 +301,6 @@ impl LocalRun {
         *self.lock_preview() = rows;
         Ok(())
     }
-}
-
-/// Returns whether the job's output is deleted with its run.
-fn has_local_output(job: &Job) -> bool {
-    matches!(job.sink.target, SinkTarget::Files | SinkTarget::Table(_))
 }
 
 fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {

@@ -27,7 +27,11 @@ pub fn list_python_files(job: &Job) -> Result<Vec<LocalFile>, JobError> {
 
 /// Returns this host's copy of an uploaded directory.
 pub(super) fn pack_again(job: &Job, artifact: &JobArtifact) -> Option<LocalFile> {
-    let module = job.python.as_ref().filter(|_| artifact.is_directory() && is_python_file(job, artifact))?;
+    if !artifact.is_directory() || !is_python_file(job, artifact) {
+        return None;
+    }
+
+    let module = job.python.as_ref()?;
     open(module, JobArtifact::to_unpacked_name(&artifact.name)).ok()
 }
 

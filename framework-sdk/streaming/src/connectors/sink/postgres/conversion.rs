@@ -83,7 +83,7 @@ impl RowConverter {
         let mut fields = BTreeMap::new();
         for (position, Column { name, kind }) in columns.iter().enumerate() {
             let Some(&target) = types.get(name) else { continue };
-            let zone = zones.get(name).filter(|_| target.drops_zone(*kind)).cloned();
+            let zone = if target.drops_zone(*kind) { zones.get(name).cloned() } else { None };
             let is_converted = match kind {
                 Type::Json if target.is_array => true,
                 Type::Json | Type::Float | Type::Decimal | scaled_decimal!() => {

@@ -131,7 +131,7 @@ impl LocalTimes {
         for Candidate { column, zone, .. } in &self.candidates {
             let field = literal(&column.name);
             script.push(format!("DELETE FROM {ZONE_TABLE} WHERE {} AND field = {field}", match_table(table)));
-            if let Some(zone) = zone.as_ref().filter(|_| !may_collide) {
+            if !may_collide && let Some(zone) = zone {
                 session.create_if_missing(ZONE_TABLE, &create_table()).await?;
                 script.push(format!(
                     "INSERT INTO {ZONE_TABLE} VALUES ({name}::regclass, {name}, {field}, {}) ON CONFLICT DO NOTHING",
@@ -168,8 +168,9 @@ impl Candidate {
 
     /// Returns whether two keys can have the same local time in `zone`.
     fn may_collide(&self, zone: Option<&Zone>) -> bool {
-        let Some(zone) = zone.filter(|_| self.is_hourly_key) else { return false };
-        !SEARCHED_MS.step_by(SEARCH_STEP_MS).map(|time_ms| zone.offset_ms(time_ms)).is_sorted()
+        let Some(zone) = zone else { return false };
+        self.is_hourly_key
+            && !SEARCHED_MS.step_by(SEARCH_STEP_MS).map(|time_ms| zone.offset_ms(time_ms)).is_sorted()
     }
 
     /// Returns the note for a column that gets its times in the `recorded` zone, if that is not what the job means.

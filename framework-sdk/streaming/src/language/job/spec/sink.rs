@@ -226,6 +226,16 @@ impl Sink {
         if let SinkTarget::Kafka(topic) = &self.target { Some(topic) } else { None }
     }
 
+    /// Returns the headers of a Kafka sink's messages.
+    pub(crate) fn headers_mut(&mut self) -> &mut [OutputHeader] {
+        if let SinkTarget::Kafka(topic) = &mut self.target { &mut topic.headers } else { &mut [] }
+    }
+
+    /// Returns whether the output of a local run is deleted with that run.
+    pub(crate) fn has_local_output(&self) -> bool {
+        matches!(self.target, SinkTarget::Files | SinkTarget::Table(_))
+    }
+
     /// Returns the output column that marks a deletion.
     pub(crate) fn delete_when(&self) -> Option<&String> {
         self.postgres()

@@ -295,6 +295,11 @@ impl Source {
         if let Input::Generator(generator) = &self.input { Some(generator) } else { None }
     }
 
+    /// Returns whether the job file has `on_late`. A generator has a fixed policy.
+    pub(crate) fn names_late_policy(&self) -> bool {
+        self.generator().is_none() && self.event_time.as_ref().is_some_and(|time| time.has_on_late)
+    }
+
     pub(crate) fn kafka(&self) -> Option<&KafkaTopic> {
         if let Input::Kafka(topic) = &self.input { Some(topic) } else { None }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::language::job::{BytesEncoding, Job, SinkTarget, Taken};
+use crate::language::job::{BytesEncoding, Job, Taken};
 
 /// What a job without `envelope` does with a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,9 +72,8 @@ impl Job {
             return;
         }
         let Some(lineage) = self.trace_changes() else { return };
-        let SinkTarget::Kafka(target) = &mut self.sink.target else { return };
 
-        for header in target.headers.iter_mut().filter(|header| header.encoding.is_none()) {
+        for header in self.sink.headers_mut().iter_mut().filter(|header| header.encoding.is_none()) {
             let is_copied = |index: &usize| {
                 lineage.origins.get(&header.column) == Some(&BTreeSet::from([*index]))
                     && !lineage.computed.contains(index)
@@ -88,7 +87,7 @@ impl Job {
     pub(crate) fn header_warnings(&self) -> Vec<String> {
         let Some(target) = self.sink.kafka() else { return Vec::new() };
         let encoded = self.list_encoded_headers();
-        let lineage = self.trace_changes().filter(|_| self.aggregate.is_none());
+        let lineage = if self.aggregate.is_none() { self.trace_changes() } else { None };
 
         let mut warnings = Vec::new();
         for (position, header) in target.headers.iter().enumerate().filter(|(_, own)| own.encoding.is_none())

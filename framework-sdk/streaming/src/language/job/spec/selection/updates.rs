@@ -28,13 +28,17 @@ impl Job {
         self.has_updating_windows() || (is_running && !self.writes_final_rows())
     }
 
+    pub(crate) fn find_revising_aggregate(&self) -> Option<&Aggregate> {
+        if self.revises_rows() { self.aggregate.as_ref() } else { None }
+    }
+
     /// Returns how far a record may be behind the watermark in a running aggregate, if one can be late there.
     pub(crate) fn find_max_straggler_ms(&self) -> Option<i64> {
         let Window::Running { expire_after_ms } = self.aggregate.as_ref()?.window else { return None };
 
         // Under older rules, a record that the job has always counted would by default be lost for good.
         let may_be_late = self.rules.applies(Correction::KeptLateRecords) || self.keeps_late_records();
-        expire_after_ms.filter(|_| may_be_late && self.uses_watermark() && !self.writes_final_rows())
+        if may_be_late && self.uses_watermark() && !self.writes_final_rows() { expire_after_ms } else { None }
     }
 
     /// Returns whether the windows are written when they close, and can switch to updates with their state.
@@ -65,7 +69,7 @@ impl Job {
 
     /// Returns the output columns that identify a row which a later one can replace.
     pub(crate) fn list_updated_keys(&self) -> Option<Vec<usize>> {
-        let aggregate = self.aggregate.as_ref().filter(|_| self.revises_rows())?;
+        let aggregate = self.find_revising_aggregate()?;
         let columns = self.output_columns();
         let outputs: Vec<String> =
             columns.iter().map(|column| aggregate.find_expression(&column.name)).collect();
@@ -86,7 +90,11 @@ impl Job {
 
     /// Returns the error for a sink that keeps one row for each `sink_key`, if it would not end with the job's result.
     pub(crate) fn check_sink_key(&self, sink_key: &[String]) -> Option<String> {
-        let aggregate = self.aggregate.as_ref().filter(|_| !sink_key.is_empty())?;
+        if sink_key.is_empty() {
+            return None;
+        }
+
+        let aggregate = self.aggregate.as_ref()?;
         if aggregate.emits_updates
             && !sink_key.iter().any(|name| mentions_window(&aggregate.find_expression(name)))
         {
@@ -117,7 +125,7 @@ impl Job {
 
     /// Returns the warning for a `sink.key` that changes with a running aggregate. It may be meant as a history.
     pub(super) fn check_changing_key(&self) -> Option<String> {
-        let aggregate = self.aggregate.as_ref().filter(|_| self.revises_rows())?;
+        let aggregate = self.find_revising_aggregate()?;
         let name = self.list_sink_key().iter().find(|name| self.can_change(aggregate, name))?;
 
         let columns = self.output_columns();
