@@ -60,7 +60,7 @@ impl LookupJoin<'_> {
         }
         relation.push_operator(operator)?;
 
-        let nullable_keys = if self.is_inner { Vec::new() } else { Vec::from_iter(unlisted) };
+        let nullable_keys = if self.is_inner { Vec::new() } else { unlisted };
         for key in nullable_keys {
             let name = self.appends_key().then(|| format!("{prefix}{}", relation.fields[key].name));
             if let Some(name) = name.clone() {

@@ -348,7 +348,9 @@ impl InputSample {
             }
         }
 
-        if let Some(array) = raw.array.take().filter(|_| self.array.is_none()) {
+        if let Some(array) = raw.array.take()
+            && self.array.is_none()
+        {
             self.warn(format!(
                 "{name} is one JSON object, so the job reads only the elements of `{array}`, as the column `record`"
             ));

@@ -100,7 +100,9 @@ impl Parser<'_> {
             && let Term::Literal(Value::Interval(Interval { months: 0, days, micros })) = step.term
             && micros % (HOUR_MS * 1000) == 0
             && micros % DAY_US != 0
-            && let Some(zone) = zone.filter(|_| is_time(time) && !self.is_local(time))
+            && is_time(time)
+            && !self.is_local(time)
+            && let Some(zone) = zone
             && !zone.keeps_steps(i64::from(days) * (DAY_US / 1000) + micros / 1000, has_origin)
         {
             let name = zone.name();

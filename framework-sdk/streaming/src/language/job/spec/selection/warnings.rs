@@ -102,7 +102,8 @@ impl Job {
         }
 
         // The filter of a live top N has been validated.
-        let filter = aggregate.selection.expressions.filter.as_ref().filter(|_| aggregate.rank.is_none());
+        let filter =
+            if aggregate.rank.is_none() { aggregate.selection.expressions.filter.as_ref() } else { None };
         let columns = aggregate.group_columns(self.pipeline_columns());
         let filter = filter.and_then(|text| parse_predicate(text, &columns, &self.output_context()).ok());
         let (key, _) = [("having", &aggregate.selection.having), ("filter", &filter)]
