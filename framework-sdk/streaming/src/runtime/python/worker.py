@@ -329,9 +329,10 @@ def find_function(module: ModuleType, name: str) -> Any:
 
 def replace_none(value: Any) -> Any:
     """Returns a value that has the hash which Python 3.12 gives this one. Before that, `None` hashes by its address."""
-    if type(value).__hash__ is tuple.__hash__:
+    hash_method: object = type(value).__hash__
+    if hash_method is tuple.__hash__:
         return tuple(map(replace_none, value))
-    if type(value).__hash__ is frozenset.__hash__:
+    if hash_method is frozenset.__hash__:
         return frozenset(map(replace_none, value))
     return NONE_HASH if value is None else value
 
