@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tempfile::TempDir;
@@ -12,6 +13,11 @@ use tepui_testkit::run_command;
 use tepui_tests::harness::{self, WAIT_TIMEOUT, Watchdog, eventually};
 
 use super::{CheckpointLocation, Settings};
+
+/// A quiet stream gives its executors back after about 30 seconds.
+const SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(90);
+/// Long enough for a new stream to launch its executors.
+const SCALE_DOWN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The caller holds the machine lock.
 pub(super) struct BenchCluster {
@@ -101,6 +107,29 @@ impl BenchCluster {
         let mut command = self.servers.command();
         command.arg("submit").arg(path);
         Box::pin(run_command(&mut command)).await?.ensure_success()?;
+        Ok(())
+    }
+
+    /// Returns the number of executor tasks of all streams.
+    pub(super) async fn count_executors(&self) -> anyhow::Result<usize> {
+        let tasks = Box::pin(self.operator.get_tasks()).await?.tasks;
+        Ok(tasks.iter().filter(|task| task.name().ends_with(" executor")).count())
+    }
+
+    /// Waits until no stream has an executor, except in a short run. A timeout is not an error, so that releases whose
+    /// streams keep their executors can be measured too.
+    pub(super) async fn wait_for_scale_down(&self, settings: &Settings) -> anyhow::Result<()> {
+        if settings.short {
+            return Ok(());
+        }
+
+        // Processes may outlast their tasks, so a second poll follows the first one that finds none.
+        let deadline = Instant::now() + SCALE_DOWN_TIMEOUT;
+        let mut empty_polls = 0;
+        while empty_polls < 2 && Instant::now() < deadline {
+            tokio::time::sleep(SCALE_DOWN_POLL_INTERVAL).await;
+            empty_polls = if self.count_executors().await? == 0 { empty_polls + 1 } else { 0 };
+        }
         Ok(())
     }
 

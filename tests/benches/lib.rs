@@ -31,14 +31,14 @@ pub struct Settings {
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
     /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`,
-    /// `updating-windows`, `short-tasks`, `framework-recovery` and `flink`, three by default; and of `workloads`,
-    /// `latency`, `idle` and `many-streams`, one by default.
+    /// `updating-windows`, `short-tasks`, `framework-recovery`, `burst` and `flink`, three by default; and of
+    /// `workloads`, `latency`, `idle` and `many-streams`, one by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
-    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts`, `short-tasks` or
-    /// `framework-recovery`; by default all.
+    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `quiet-streams`, `broken-hosts`,
+    /// `short-tasks` or `framework-recovery`; by default all.
     pub only: Vec<String>,
     /// Rows of `workloads`, 4 million by default, and of `flink`.
     pub rows: Option<std::num::NonZeroU64>,
@@ -65,7 +65,7 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 59] = [
+pub const BENCHMARKS: [(&str, &str); 61] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -104,6 +104,8 @@ pub const BENCHMARKS: [(&str, &str); 59] = [
     ("idle", "idle"),
     ("many-streams", "many-streams"),
     ("light-streams", "light-streams"),
+    ("quiet-streams", "quiet-streams"),
+    ("burst", "burst"),
     ("master-growth", "master-growth"),
     ("jobs", "jobs"),
     ("short-tasks", "short-tasks"),
@@ -182,6 +184,8 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "idle" => Box::pin(streaming::latency::measure_idle(settings)).await?,
         "many-streams" => Box::pin(streaming::latency::measure_many_streams(settings)).await?,
         "light-streams" => Box::pin(streaming::latency::measure_light_streams(settings)).await?,
+        "quiet-streams" => Box::pin(streaming::latency::measure_quiet_streams(settings)).await?,
+        "burst" => Box::pin(streaming::stream_scale::measure_burst(settings)).await?,
         "master-growth" => Box::pin(streaming::latency::measure_master_growth(settings)).await?,
         "short-tasks" => Box::pin(scheduling::short_tasks::compare(settings)).await?,
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,

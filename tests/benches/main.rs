@@ -38,16 +38,16 @@ struct Arguments {
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
     /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`,
-    /// `updating-windows`, `short-tasks`, `framework-recovery` and `flink`, three by default; and of `workloads`,
-    /// `latency`, `idle` and `many-streams`, one by default.
+    /// `updating-windows`, `short-tasks`, `framework-recovery`, `burst` and `flink`, three by default; and of
+    /// `workloads`, `latency`, `idle` and `many-streams`, one by default.
     #[arg(long)]
     rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     /// Those of `engine-cuts` are dstreams, structured and flink.
     #[arg(long, value_delimiter = ',')]
     engines: Vec<String>,
-    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `broken-hosts`, `short-tasks` or
-    /// `framework-recovery`; by default all.
+    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `quiet-streams`, `broken-hosts`,
+    /// `short-tasks` or `framework-recovery`; by default all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Rows of `workloads`, 4 million by default, and of `flink`.

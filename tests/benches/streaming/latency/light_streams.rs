@@ -1,4 +1,4 @@
-//! The benchmark `light-streams`: what a record of a lightly loaded stream costs, beside a put in etcd.
+//! The benchmark `light-streams`: what a record of a lightly loaded stream costs, beside etcd and NATS JetStream.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use tepui_testkit::find_program;
 use tepui_tests::harness::{MachineLock, eventually};
 
-use super::many_streams::{AGENT_RESOURCES, start_streams};
+use super::many_streams::{AGENT_RESOURCES, raise_file_limit, start_streams};
+use super::nats::NatsCluster;
 use super::outputs::Webhook;
 use super::senders::draw_times;
 use super::{MEMORY_PERIOD, SETTLING_TIME, pass_one_record, pass_records};
@@ -22,24 +23,40 @@ struct LoadCase {
     streams: u64,
     /// For each stream.
     records_per_second: usize,
-    bytes_target: &'static str,
-    cpu_target: &'static str,
+    /// For the ratios of bytes written and CPU time.
+    etcd_targets: [&'static str; 2],
+    /// For the ratios of memory, CPU time and median latency.
+    nats_targets: [&'static str; 3],
 }
 
-const CASES: [LoadCase; 2] = [
-    LoadCase { name: "1x50", streams: 1, records_per_second: 50, bytes_target: "<= 2", cpu_target: "<= 1.5" },
+const CASES: [LoadCase; 3] = [
+    LoadCase {
+        name: "1x50",
+        streams: 1,
+        records_per_second: 50,
+        etcd_targets: ["<= 2", "<= 1.5"],
+        nats_targets: ["", "", ""],
+    },
     LoadCase {
         name: "20x3",
         streams: 20,
         records_per_second: 3,
-        bytes_target: "<= 2.5",
-        cpu_target: "<= 2.3",
+        etcd_targets: ["<= 2.5", "<= 2.3"],
+        nats_targets: ["", "", ""],
+    },
+    LoadCase {
+        name: "100x1",
+        streams: 100,
+        records_per_second: 1,
+        etcd_targets: ["", ""],
+        nats_targets: ["<= 6", "<= 1", "<= 1.7"],
     },
 ];
 
 pub(crate) async fn measure_light_streams(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let cases = settings.select(&CASES, |case| case.name)?;
     let _lock = MachineLock::exclusive()?;
+    raise_file_limit()?;
 
     let mut rounds = Vec::new();
     for _ in 0..settings.count_rounds_or_one() {
@@ -59,20 +76,36 @@ impl LoadCase {
         let tepui = Box::pin(self.run_tepui(settings, seconds)).await?;
         let mut figures = tepui.describe(&format!("{name}, Tepui"));
 
-        let Some(program) = find_program("etcd") else {
+        if let Some(program) = find_program("etcd") {
+            let etcd = Box::pin(self.run_etcd(program, seconds)).await?;
+            let [bytes_target, cpu_target] = self.etcd_targets;
+            figures.extend(etcd.describe(&format!("{name}, etcd")));
+            figures.extend([
+                self.describe_ratio("etcd: bytes written", bytes_target, tepui.written_kb / etcd.written_kb),
+                self.describe_ratio("etcd: CPU time", cpu_target, tepui.cpu_ms / etcd.cpu_ms),
+            ]);
+        } else {
             eprintln!("{ID}: skipped etcd; install it with `.ci/peers etcd`");
-            return Ok(figures);
-        };
-        let etcd = Box::pin(self.run_etcd(program, seconds)).await?;
-        figures.extend(etcd.describe(&format!("{name}, etcd")));
+        }
 
-        for (what, target, ratio) in [
-            ("bytes written", self.bytes_target, tepui.written_kb / etcd.written_kb),
-            ("CPU time", self.cpu_target, tepui.cpu_ms / etcd.cpu_ms),
-        ] {
-            figures.push(Figure::single(ID, &format!("{name}, Tepui / etcd: {what}"), "x", target, ratio));
+        if let Some(program) = find_program("nats-server") {
+            let nats = Box::pin(self.run_nats(&program, seconds)).await?;
+            let [memory_target, cpu_target, latency_target] = self.nats_targets;
+            let latency_ratio = tepui.find_median_ms() / nats.find_median_ms();
+            figures.extend(nats.describe(&format!("{name}, NATS")));
+            figures.extend([
+                self.describe_ratio("NATS: memory", memory_target, tepui.peak_mb / nats.peak_mb),
+                self.describe_ratio("NATS: CPU time", cpu_target, tepui.cpu_ms / nats.cpu_ms),
+                self.describe_ratio("NATS: median latency", latency_target, latency_ratio),
+            ]);
+        } else {
+            eprintln!("{ID}: skipped NATS; install it with `.ci/peers nats`");
         }
         Ok(figures)
+    }
+
+    fn describe_ratio(&self, what: &str, target: &'static str, ratio: f64) -> Figure {
+        Figure::single(ID, &format!("{}, Tepui / {what}", self.name), "x", target, ratio)
     }
 
     async fn run_tepui(&self, settings: &Settings, seconds: u64) -> anyhow::Result<RecordCost> {
@@ -103,6 +136,21 @@ impl LoadCase {
         };
         RecordCost::measure(dir.path(), load).await
     }
+
+    async fn run_nats(&self, program: &Path, seconds: u64) -> anyhow::Result<RecordCost> {
+        let dir = create_dir()?;
+        let nats = NatsCluster::start(program, dir.path())?;
+        let mut streams = Box::pin(nats.create_streams(self.streams)).await?;
+        Box::pin(streams.pass(1, Duration::ZERO)).await?;
+
+        let count = self.records_per_second * usize::try_from(seconds)?;
+        let load = Box::pin(streams.pass(count, Duration::from_secs(seconds)));
+        let cost = RecordCost::measure(dir.path(), load).await?;
+
+        // A repeated delivery would arrive before this record.
+        Box::pin(streams.pass(1, Duration::ZERO)).await?;
+        Ok(cost)
+    }
 }
 
 struct RecordCost {
@@ -132,6 +180,10 @@ impl RecordCost {
             peak_mb: cost.peak_mb,
             latencies_ms,
         })
+    }
+
+    fn find_median_ms(&self) -> f64 {
+        Figure::of(ID, "latency", "ms", "", self.latencies_ms.clone()).p50
     }
 
     fn describe(&self, what: &str) -> Vec<Figure> {

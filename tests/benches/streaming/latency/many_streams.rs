@@ -26,15 +26,19 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn measure_many_streams(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    // The servers inherit the limit, and every driver and executor connects to some of them.
-    let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
+    raise_file_limit()?;
 
     let mut rounds = Vec::new();
     for _ in 0..settings.count_rounds_or_one() {
         rounds.push(Box::pin(run_round(settings)).await?);
     }
     Ok(Figure::combine_rounds(rounds))
+}
+
+/// The servers inherit the limit, and every driver and executor connects to some of them.
+pub(super) fn raise_file_limit() -> anyhow::Result<()> {
+    let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?)
 }
 
 async fn run_round(settings: &Settings) -> anyhow::Result<Vec<Figure>> {

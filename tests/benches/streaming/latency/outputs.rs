@@ -198,7 +198,7 @@ impl Output for KafkaOutput {
     }
 }
 
-fn decode(json: &[u8]) -> anyhow::Result<u64> {
+pub(super) fn decode(json: &[u8]) -> anyhow::Result<u64> {
     let row: Value = serde_json::from_slice(json)?;
     row["n"].as_u64().with_context(|| format!("the row {row} has no `n`"))
 }

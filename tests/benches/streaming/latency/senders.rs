@@ -16,9 +16,9 @@ use crate::streaming::inputs::create_topic;
 
 const TOPIC: &str = "in";
 /// Senders that wait for their receivers must not slow down the start of many streams.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The values of `n` that are reserved for each stream.
-const RECORDS_PER_STREAM: u64 = 1_000_000_000;
+pub(super) const RECORDS_PER_STREAM: u64 = 1_000_000_000;
 
 pub(super) enum Input {
     Files(TempDir),
@@ -154,6 +154,6 @@ pub(super) fn draw_times(count: usize, duration: Duration) -> Vec<Instant> {
     times
 }
 
-fn encode(record: u64) -> String {
+pub(super) fn encode(record: u64) -> String {
     format!("{{\"n\":{record}}}")
 }

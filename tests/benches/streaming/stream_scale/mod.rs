@@ -3,6 +3,7 @@
 //! Every run has a new cluster or JVM, and its output is verified row by row. The watermark stays a day behind, because
 //! Flink reads files in no particular order, so all groups are open until the input ends.
 
+mod burst;
 mod everyday;
 mod peers;
 mod updates;
@@ -23,6 +24,7 @@ use tepui_tests::harness::{MachineLock, Watchdog};
 
 use super::streams;
 use crate::{Figure, Settings};
+pub(crate) use burst::measure_burst;
 pub(crate) use everyday::compare_workloads;
 pub(crate) use updates::measure_updates;
 use usage::Usage;

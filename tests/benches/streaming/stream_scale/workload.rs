@@ -41,6 +41,13 @@ impl Workload {
         Ok(Self { dir, expected })
     }
 
+    /// Writes a further file, whose row differs from the first row of every other file.
+    pub(super) fn add_file_with_one_row(&mut self, name: &str) -> anyhow::Result<()> {
+        fs::write(self.dir.join(name), format!("{HEADER}\n-1,key-0,0,{START_MS}\n"))?;
+        self.expected[0].0 += 1;
+        Ok(())
+    }
+
     /// Checks that the files below `output` hold every expected row once, and no other.
     pub(super) fn verify(&self, output: &Path) -> anyhow::Result<()> {
         let mut missing = self.expected.clone();
