@@ -28,6 +28,7 @@ jobs:
       - if: github.ref_type == 'tag'
         name: The tag names the version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid -p tepui | sed 's/.*[#@]//')"
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends qemu-user
       - run: .ci/release
       - run: sudo .ci/systemd target/release/tepui target/dist/*.deb
       - uses: actions/upload-artifact@v4
