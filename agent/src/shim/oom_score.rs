@@ -13,6 +13,9 @@ const MAX_ADJUSTMENT: i16 = 1000;
 /// The distance between an agent and its tasks. A larger one would also make all tasks die before a program that has
 /// taken most of the host's memory.
 const MIN_DISTANCE: i16 = 300;
+/// A task that can exceed its request by no more than this, such as a process of a quiet stream, is ranked by its size.
+/// The kernel would otherwise kill many of them for the little memory that each frees.
+const MAX_MINOR_EXCESS_BYTES: u64 = 1 << 30;
 
 /// Returns the value for a task of this agent.
 pub(crate) fn choose_for_task(limits: &ResourceLimits) -> i16 {
@@ -28,7 +31,7 @@ pub(crate) fn raise_helper(pid: u32) {
 
 fn choose(agent: i16, limits: &ResourceLimits) -> i16 {
     // Only such a task can take memory that was promised to others.
-    let may_exceed_request = limits.mem_limit_bytes > limits.mem_bytes;
+    let may_exceed_request = limits.mem_limit_bytes.saturating_sub(limits.mem_bytes) > MAX_MINOR_EXCESS_BYTES;
     if may_exceed_request { MAX_ADJUSTMENT } else { (agent + MIN_DISTANCE).clamp(0, MAX_ADJUSTMENT) }
 }
 
@@ -67,7 +70,9 @@ mod tests {
     fn a_task_is_never_protected_and_goes_before_its_agent() {
         let fixed = ResourceLimits { mem_bytes: 1, mem_limit_bytes: 1, ..ResourceLimits::default() };
         assert_eq!([-1000, -900, -100, 0, 900].map(|agent| choose(agent, &fixed)), [0, 0, 200, 300, 1000]);
-        assert_eq!(choose(-900, &ResourceLimits { mem_limit_bytes: 2, ..fixed }), 1000);
+
+        let with_excess = |bytes: u64| choose(-900, &ResourceLimits { mem_limit_bytes: 1 + bytes, ..fixed });
+        assert_eq!([MAX_MINOR_EXCESS_BYTES, MAX_MINOR_EXCESS_BYTES + 1].map(with_excess), [0, 1000]);
     }
 
     #[test]
