@@ -43,8 +43,8 @@ pub mod template;
 pub mod text;
 
 pub use drivers::{
-    child_driver, discovery, dns, failure, fencing, final_exit, flink_health, internal_ports, job_driver,
-    registers, restarts, stream_status, stream_stop, transient_exit,
+    child_driver, discovery, dns, driver_limits, failure, fencing, final_exit, flink_health, internal_ports,
+    job_driver, registers, restarts, stream_scaling, stream_status, stream_stop, transient_exit,
 };
 pub use encoding::{decoded_size, json, media_type, recordio, unknown, wire};
 pub use generated::{google, mesos, tepui};

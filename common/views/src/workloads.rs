@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tepui_jobs_status::{Counts, JobState, RunResults, RunTime};
+use tepui_proto::stream_scaling::StreamScaling;
 use tepui_proto::stream_status::{RecordSample, StallCause, StreamPauses};
 
 use crate::{Quantities, Verbatim};
@@ -186,6 +187,7 @@ pub struct Stream {
     pub samples: Vec<RecordSample>,
     pub markers: Vec<ChartMarker>,
     pub pauses: StreamPauses,
+    pub scaling: StreamScaling,
     /// The streams that feed this one and those that it feeds, by their distance from it and in the order of the flow.
     pub chain: Vec<Vec<ChainStage>>,
     pub tables: Vec<LookupTable>,

@@ -221,6 +221,12 @@ export interface StreamDetail extends Stream, Detail {
   batches: Batch[];
   markers: { at_ms: number; message: string }[];
   pauses: { total_ms: number; recent: { cause: string; started_at_ms: number; duration_ms: number }[] };
+  scaling: {
+    min: number;
+    max: number;
+    unplaced: number;
+    recent: { at_ms: number; from: number; to: number; reason: string }[];
+  };
   samples: { kind: "late" | "bad"; batch?: number; reason: string; record?: string }[];
 }
 

@@ -198,7 +198,11 @@ pub(super) fn render_detail(
         row,
         generation: driver.generation,
         framework_id: driver.framework_id.clone(),
-        executors: details.executors,
+        executors: if status.scaling.is_empty() {
+            details.executors
+        } else {
+            Some(status.scaling.executors.into())
+        },
         guarantee: status.guarantee.clone(),
         watermark_ms: status.committed.watermark_ms,
         state_bytes: status.state_bytes(),
@@ -212,6 +216,7 @@ pub(super) fn render_detail(
         chain,
         tables: list_tables(registry, name),
         pauses: status.pauses,
+        scaling: status.scaling,
     }
 }
 

@@ -14,6 +14,7 @@ use tepui_proto::stream_status::{
 };
 use tepui_sdk::environment::{CA_CERT, DriverEnvironment, MASTERS, REGISTER_TOKEN, parse_masters};
 use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_sdk::v1;
 use tokio::net::TcpListener;
 use tracing::warn;
@@ -35,6 +36,9 @@ pub const DEFAULT_LOG_FILTER: &str = "info,krafka::producer=warn";
 pub(crate) const JOB: &str = JOB_VARIABLE;
 /// Linux allows a variable 128 KiB. The rest is for the uploads that are added to a job after this is checked.
 pub(crate) const MAX_JOB_BYTES: usize = 112 * 1024;
+/// Lets the executors of a job without `executors.count` follow its load. Releases before 0.5.0 do not set it, so the
+/// jobs that they have submitted keep their two executors.
+pub(crate) const ELASTIC: &str = "TEPUI_ELASTIC";
 /// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
@@ -110,6 +114,10 @@ pub(crate) struct DriverOptions {
     pub(crate) watermark_reset: Option<ResetRequest>,
     /// A note about this driver, for the job's status.
     pub(crate) note: Option<String>,
+    /// A recent driver has run out of memory or crashed, which a slot in it may have caused.
+    pub(crate) avoids_slots: bool,
+    /// The gap between batches grows while the driver waits for a CPU.
+    pub(crate) follows_host_load: bool,
     /// An error that stops the job before it runs.
     pub(crate) fatal_error: Option<String>,
     pub(crate) earlier_runs: EarlierRuns,
@@ -204,6 +212,10 @@ pub(crate) fn set(command: &mut v1::CommandInfo, name: &str, value: String) {
 pub(crate) fn get<'a>(command: &'a v1::CommandInfo, name: &str) -> Option<&'a str> {
     let variables = &command.environment.as_ref()?.variables;
     variables.iter().find(|variable| variable.name() == name)?.value.as_deref()
+}
+
+pub(crate) fn has_elastic_mark(spec: &DriverSpec) -> bool {
+    spec.command.as_ref().is_some_and(|command| get(command, ELASTIC).is_some())
 }
 
 /// Returns the IP address of this task's agent, at which processes on other agents can reach the task.

@@ -8,6 +8,7 @@ mod defaults;
 mod files;
 mod overlap;
 mod python;
+mod sizing;
 mod storage;
 mod update;
 
@@ -28,6 +29,7 @@ pub use self::files::{FileNotice, attach_artifacts, attach_files, attach_uploads
 pub(crate) use self::files::{find_previous, upload_program};
 pub(crate) use self::python::list_changed_code;
 pub use self::python::list_python_files;
+use self::sizing::{DRIVER_CPUS, DRIVER_MEM_MIB};
 pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
 pub use self::update::{PreviousSettings, list_identity_changes, prepare_update};
 use crate::language::job::{Job, JobError, Problem};
@@ -38,11 +40,6 @@ use crate::runtime::savepoint::Savepoint;
 use crate::storage::conditions::Dismissal;
 use crate::storage::register::{REGISTER_KEY, RegisterSummary};
 
-/// Resources of a driver. It computes little, but holds the open windows in memory.
-const DRIVER_CPUS: f64 = 0.5;
-const DRIVER_MEM_MIB: u64 = 128;
-/// Fits a million short keys in two windows.
-const KEYED_DRIVER_MEM_MIB: u64 = 384;
 const LEASE_MS: u64 = 10_000;
 const BACKOFF_INITIAL_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 10_000;
@@ -73,6 +70,9 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
     }
 
     let mut command = environment::command("stream-driver", [(environment::JOB, encoded)]);
+    if job.find_executor_range().is_some() {
+        environment::set(&mut command, environment::ELASTIC, "1".to_owned());
+    }
     if job.source.until.is_some() {
         environment::set(&mut command, environment::PUBLISH_ONLY, ONCE_CAUGHT_UP.to_owned());
     }
@@ -80,11 +80,10 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         environment::set(&mut command, environment::SCHEDULE_JOB, schedule.job.clone());
     }
 
-    Ok(DriverSpec {
+    let mut spec = DriverSpec {
         name: Some(job.name.clone()),
         role: Some(job.role.clone()),
         command: Some(attach_program(job, command)),
-        resources: scalars(DRIVER_CPUS, default_mem_mib(job)),
         supervise: Some(Supervise {
             policy: Some(supervise::Policy::OnFailure as i32),
             max_restarts: Some(MAX_RESTARTS),
@@ -96,7 +95,9 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         // Marks the exit code that a relaunch cannot fix.
         labels: vec![final_exit::label(&[EXIT_DATA])],
         ..DriverSpec::default()
-    })
+    };
+    sizing::set_defaults(&mut spec, job);
+    Ok(spec)
 }
 
 /// Returns a problem for each relative path of `job`.
@@ -108,25 +109,6 @@ pub fn list_relative_paths(job: &Job) -> Vec<Problem> {
         Problem { key, message }
     };
     job.paths().filter(|(_, path)| path.is_relative()).map(reject).collect()
-}
-
-fn default_mem_mib(job: &Job) -> u64 {
-    let has_keys = job.deduplicate.is_some()
-        || job.order.is_some()
-        || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
-    let has_tables = job.joins().any(|join| join.table.feed.is_some());
-    let mib = if has_tables {
-        // It holds the same rows as each executor.
-        job.executors.mem_mib.max(KEYED_DRIVER_MEM_MIB)
-    } else if has_keys {
-        KEYED_DRIVER_MEM_MIB
-    } else {
-        DRIVER_MEM_MIB
-    };
-
-    // A rolled file is built in memory, and copied for an upload.
-    let rolling_mib = job.sink.rolling.as_ref().map_or(0, |rolling| 2 * (rolling.size_bytes >> 20));
-    job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, mib + rolling_mib)
 }
 
 /// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, which every agent must be able to
@@ -204,7 +186,10 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
 pub async fn inherit_default_resources(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
     let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
     let previous = drivers.pop().and_then(|driver| driver.spec);
-    if previous.is_some_and(|previous| memory::initial_mem_mib(&previous) == DRIVER_MEM_MIB) {
+    if previous.is_some_and(|previous| {
+        memory::initial_mem_mib(&previous) == DRIVER_MEM_MIB && !is_elastic(&previous)
+    }) {
+        sizing::make_fixed(spec);
         spec.resources = scalars(DRIVER_CPUS, DRIVER_MEM_MIB);
     }
     Ok(())
@@ -274,7 +259,8 @@ fn find_variable<'a>(spec: &'a DriverSpec, name: &str) -> Option<&'a str> {
     environment::get(spec.command.as_ref()?, name)
 }
 
-/// Sets the executor count in `spec`, changing nothing else, and returns the previous count.
+/// Sets the executor count in `spec`, changing nothing else, and returns the previous count. That is
+/// [`Executors::count`](crate::job::Executors::count) if the executors have followed the load.
 ///
 /// # Errors
 /// If the driver runs no streaming job or is in publish-only mode, or the count is invalid for the job.
@@ -285,6 +271,12 @@ pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
     let command = spec.command.get_or_insert_default();
     environment::set(command, environment::JOB, environment::encode(&job.with_executor_count(executors)?));
     Ok(job.executors.count)
+}
+
+/// Returns whether the number of a stream's executors follows its load.
+pub fn is_elastic(spec: &DriverSpec) -> bool {
+    let has_range = || job_of(spec).ok().flatten().is_some_and(|job| job.find_executor_range().is_some());
+    environment::has_elastic_mark(spec) && has_range()
 }
 
 /// Returns whether a driver runs a streaming job, without parsing that.

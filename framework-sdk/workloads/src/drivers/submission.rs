@@ -58,6 +58,8 @@ impl DriverSettings {
     pub fn apply(&self, spec: &mut DriverSpec) -> Result<()> {
         if let Some(resources) = &self.resources {
             spec.resources = fit::parse_request(resources).context("parse --resources")?.to_proto();
+            // Resources that the user has chosen are also the driver's limit.
+            spec.labels.retain(|label| label.key() != tepui_proto::driver_limits::KEY);
         }
         spec.lease_ms = self.lease_ms.or(spec.lease_ms);
 

@@ -51,9 +51,9 @@ pub async fn find_job(client: &Client, name: &str) -> Result<(Driver, Job)> {
     Ok((driver, job))
 }
 
-/// Restarts the driver with another number of executors, and returns the previous number. The next generation resumes
-/// from the same position, keeps the existing executors, and launches or terminates executors to match.
-pub async fn scale(client: &Client, name: &str, executors: u32) -> Result<(StreamOutcome, u32)> {
+/// Restarts the driver with another number of executors, and returns the previous number if that was fixed. The next
+/// generation resumes from the same position, keeps the existing executors, and launches or terminates some to match.
+pub async fn scale(client: &Client, name: &str, executors: u32) -> Result<(StreamOutcome, Option<u32>)> {
     let driver = &find_driver(client, name).await?;
     let mut spec = driver.spec.clone().unwrap_or_default();
     if drivers::is_terminal(driver) {
@@ -63,8 +63,10 @@ pub async fn scale(client: &Client, name: &str, executors: u32) -> Result<(Strea
     }
     require!(!is_publish_only(&spec), Conflict, "scale {name}: the job is being stopped");
 
+    let was_elastic = submit::is_elastic(&spec);
     let before = submit::scale(&mut spec, executors).with_context(|| format!("scale {name}"))?;
-    let change = if before == executors { DriverChange::Unchanged } else { DriverChange::Updated };
+    let before = if was_elastic { None } else { Some(before) };
+    let change = if before == Some(executors) { DriverChange::Unchanged } else { DriverChange::Updated };
     if change.has_effect() {
         match client.update_driver(spec, None).await.context("update the driver") {
             Err(error) if drivers::is_repeated(&error) => {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
+use tepui_proto::stream_scaling::StreamScaling;
 use tepui_proto::stream_status::{BatchStatus, StreamPauses, StreamProblem, StreamStatus};
 
 /// Statistics of one stream. Times are in milliseconds.
@@ -50,6 +51,8 @@ pub struct StreamSummary {
     /// How far the watermark lags behind the wall clock.
     pub watermark_lag_ms: Option<u64>,
     pub pauses: StreamPauses,
+    #[serde(skip_serializing_if = "StreamScaling::is_empty")]
+    pub scaling: StreamScaling,
     pub batches: Vec<BatchSummary>,
 }
 
@@ -205,6 +208,7 @@ impl StreamSummary {
             backlog: Backlog { records: status.backlog_records(), bytes: status.backlog_bytes },
             watermark_lag_ms: watermark_ms.map(|at| now_ms.saturating_sub(at)),
             pauses: status.pauses.clone(),
+            scaling: status.scaling.clone(),
             batches,
         }
     }

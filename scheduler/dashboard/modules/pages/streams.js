@@ -84,6 +84,17 @@ function pauseTable({ pauses }) {
 }
 
 /** @param {StreamDetail} stream */
+function scalingTable({ scaling }) {
+  const unplaced = scaling.unplaced > 0 ? `; no agent or quota has room for ${scaling.unplaced} more` : "";
+  return scaling.recent.length > 0 && card("Scaling",
+    table("scaling", scaling.recent.toReversed(), (decision) => `${decision.at_ms} ${decision.to}`, [
+      ["Time", (decision) => format.date(decision.at_ms), { kind: "narrow" }],
+      ["Reason", (decision) => format.capitalize(decision.reason), { kind: "text" }],
+      ["Executors", (decision) => `${decision.from} to ${decision.to}`, { kind: "number" }],
+    ]), h("span.muted", {}, `Between ${scaling.min} and ${scaling.max} executors${unplaced}`));
+}
+
+/** @param {StreamDetail} stream */
 function lookupTables({ tables = [] }) {
   return tables.length > 0 && card("Lookup tables",
     table("lookup-tables", tables, (lookup) => lookup.name, [
@@ -141,6 +152,7 @@ function streamOverview(stream) {
     lookupTables(stream),
     streamCharts(stream),
     pauseTable(stream),
+    scalingTable(stream),
     facts({
       Driver: link(`${stream.name}, generation ${stream.generation}`, "drivers", stream.name),
       Executors: stream.executors,
@@ -187,7 +199,7 @@ function streamDetail(stream) {
     scale: {
       label: "Scale",
       effect: "The stream continues from its last commit with this many executors.",
-      input: countInput("Executors", stream.executors, 1),
+      input: countInput("Executors", stream.executors || 1, 1),
     },
     savepoint: {
       label: "Take savepoint",

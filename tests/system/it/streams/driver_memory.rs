@@ -1,6 +1,7 @@
 //! A stream's driver whose state outgrows its memory, on real processes with cgroups.
 
 use tepui_agent::{FindingStatus, check_host};
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, DriverState};
 use tepui_streaming::Job;
@@ -66,6 +67,58 @@ async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
         (KEYS, 1, 0),
         "each key counts once"
     );
-    assert!(status.contains("ran out of memory with 32 MiB and now has"), "{status}");
+    assert!(status.contains("has outgrown its first 32 MiB and now has"), "{status}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_driver_asks_for_memory_ahead_of_its_limit_and_warns_ahead_of_the_last() -> anyhow::Result<()> {
+    const KEYS_PER_FILE: u64 = 100;
+
+    let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
+    let dir = tempfile::tempdir()?;
+    let root = dir.path().display();
+    std::fs::create_dir(dir.path().join("in"))?;
+    let job = Job::from_toml_str(&format!(
+        "name = 'growing'
+        source = {{ kind = 'files', path = '{root}/in', columns = [{{ name = 'key' }}] }}
+        aggregate = {{ keys = ['key'], values = [{{ function = 'count', as = 'n' }}], having = 'n != 1' }}
+        sink = {{ kind = 'files', path = '{root}/out' }}
+        checkpoint.path = '{root}/state'
+        batch.interval_ms = 100
+        executors.count = 1
+        driver.max_mem = 256"
+    ))?;
+    let resources = Resources::parse("cpus:1;mem:128")?.to_proto();
+    let spec = DriverSpec { resources, lease_ms: Some(600_000), ..spec_with_fail_points(&job, &[])? };
+    let stream = SubmittedJob::with_spec(&test, job, spec).await?;
+
+    // Each file adds 5 MB of state.
+    let padding = "k".repeat(KEY_BYTES);
+    let mut keys = 0;
+    let status = loop {
+        let rows: String = (keys..keys + KEYS_PER_FILE).map(|key| format!("{key}{padding}\n")).collect();
+        std::fs::write(dir.path().join("next"), format!("key\n{rows}"))?;
+        std::fs::rename(dir.path().join("next"), dir.path().join(format!("in/{keys}.csv")))?;
+        keys += KEYS_PER_FILE;
+
+        let status = stream.wait_for_status("the file", |status| status.totals.records == keys).await?;
+        if !status.problems.is_empty() {
+            break status;
+        }
+    };
+    assert_eq!(status.problems[0].kind, "driver_memory_low");
+    assert_eq!(status.totals.output_rows, 0, "each key counts once");
+
+    let driver = stream.wait_for_driver(|driver| driver.generation() > 1).await?;
+    assert_eq!(
+        Resources::from_proto(&driver.spec.unwrap_or_default().resources)?.scalar("mem").to_f64(),
+        256.0
+    );
+    assert!(
+        driver.attempts.iter().all(|attempt| TaskOutcome::of_attempt(attempt).cause() != Cause::MemoryLimit)
+    );
+
+    stream.stop().await?;
+    stream.wait_for_status("no problem", |status| status.problems.is_empty()).await.map(drop)
 }

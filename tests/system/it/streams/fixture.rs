@@ -9,6 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tepui::cluster::{Options, find_processes};
+use tepui_proto::stream_status::StreamStatus;
 use tepui_proto::tepui::operator::{Driver, DriverSpec};
 use tepui_sdk::environment::DRIVER_NAME;
 use tepui_sdk::operator::Client;
@@ -114,11 +115,24 @@ impl SubmittedJob {
         serde_json::from_slice(self.operator.state_get(&self.job.name, key).await.ok()?.value()).ok()
     }
 
-    async fn eventually<T>(&self, what: &str, poll: impl AsyncFn() -> Option<T>) -> anyhow::Result<T> {
+    pub(crate) async fn eventually<T>(
+        &self,
+        what: &str,
+        poll: impl AsyncFn() -> Option<T>,
+    ) -> anyhow::Result<T> {
         match eventually(what, || Box::pin(poll())).await {
             Err(error) => Err(error.context(self.status(&[]).await?)),
             poll => poll,
         }
+    }
+
+    /// Waits until the status that the masters monitor meets a condition.
+    pub(crate) async fn wait_for_status(
+        &self,
+        what: &str,
+        condition: impl Fn(&StreamStatus) -> bool,
+    ) -> anyhow::Result<StreamStatus> {
+        self.eventually(what, async || self.read(REGISTER_KEY).await.filter(&condition)).await
     }
 
     pub(crate) async fn register(&self) -> anyhow::Result<Register> {

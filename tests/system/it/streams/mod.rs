@@ -10,4 +10,5 @@ mod receivers;
 mod routes;
 mod s3_files;
 mod savepoints;
+mod scaling;
 mod webhook;

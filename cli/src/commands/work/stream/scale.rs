@@ -27,11 +27,12 @@ pub(super) async fn run(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     let (_, before) = streams::scale(&client, name, args.executors).await?;
 
     let executors = if args.executors == 1 { "executor" } else { "executors" };
-    if before == args.executors {
-        output::print_status(&format!("{name} is already set to {before} {executors}"));
+    if before == Some(args.executors) {
+        output::print_status(&format!("{name} is already set to {} {executors}", args.executors));
         return Ok(ExitCode::SUCCESS);
     }
 
-    output::print_status(&format!("scaling {name} to {} {executors} (was {before})", args.executors));
+    let before = before.map_or("they followed its load".to_owned(), |count| format!("was {count}"));
+    output::print_status(&format!("scaling {name} to {} {executors} ({before})", args.executors));
     Ok(ExitCode::SUCCESS)
 }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use tepui_jobs_core::schedule::format_utc;
+use tepui_proto::stream_scaling::StreamScaling;
 use tepui_proto::stream_status::{REGISTER_KEY, StreamPauses};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
@@ -90,7 +91,8 @@ pub(crate) async fn render_one(
     let streams = [fetch_with_batches(client, driver, batches).await?];
     let overview = render_overview(&streams) + &describe_stops(client, &streams).await;
     let pauses = render_pauses(&streams[0].summary.pauses);
-    output::render(format, &streams, || overview + &pauses + &render_batches(&streams[0], batches))
+    let scaling = render_scaling(&streams[0].summary.scaling, !drivers::is_terminal(driver));
+    output::render(format, &streams, || overview + &scaling + &pauses + &render_batches(&streams[0], batches))
 }
 
 /// Returns the state and the details of a stream for the table of `tepui job status`.
@@ -226,6 +228,33 @@ fn format_watermark(lag_ms: Option<u64>, at_ms: u64) -> String {
         Some(lag_ms) if lag_ms <= MAX_SHOWN_LAG_MS => format!("{} behind", format_duration_ms(lag_ms)),
         Some(lag_ms) => at_ms.checked_sub(lag_ms).map_or_else(|| "before 1970".to_owned(), format_utc),
     }
+}
+
+/// A stream that has ended has no executors.
+fn render_scaling(scaling: &StreamScaling, is_active: bool) -> String {
+    let StreamScaling { executors, min, max, unplaced, .. } = *scaling;
+    let mut text = String::new();
+    if is_active && !scaling.is_empty() {
+        let wanted = format_count(executors, "executor");
+        let detail = match (executors, unplaced) {
+            (0, _) => "; the driver runs the batches itself".to_owned(),
+            (_, 0) => String::new(),
+            _ => {
+                format!("; it runs without {unplaced} of them until an agent and its role's quota have room")
+            }
+        };
+        text = format!("\nits load needs {wanted}, within the bounds of {min} and {max}{detail}\n");
+    }
+    if scaling.recent.is_empty() {
+        return text;
+    }
+
+    let mut table = Table::new(["SCALED AT", "FROM", "TO", "REASON"], "");
+    for decision in &scaling.recent {
+        let reason = decision.reason.describe().to_owned();
+        table.row([format_utc(decision.at_ms), decision.from.to_string(), decision.to.to_string(), reason]);
+    }
+    format!("{text}\n{}", table.render())
 }
 
 fn render_pauses(pauses: &StreamPauses) -> String {

@@ -114,6 +114,13 @@ impl Job {
         }
 
         let Executors { count, cpus, mem_mib } = self.executors;
+        let count = match self.find_executor_range() {
+            Some(range) if range.min < range.max => {
+                format!("{} to {} as the load needs", range.min, range.max)
+            }
+            Some(range) => range.min.to_string(),
+            None => count.to_string(),
+        };
         add("executors", format!("{count}, each with {cpus} cpus and {mem_mib} MiB, in role {}", self.role));
         steps
     }

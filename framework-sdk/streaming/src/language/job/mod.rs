@@ -14,6 +14,7 @@
 //!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having`, `top`, `select` and `[order]`; exactly-once or at-least-once
+//!   executors.rs                        the size of executors, and the bounds of their number
 //!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
 //!   bucket.rs, shared_client.rs         the keys of a path in S3; the client that clones of a job share
 //! expr/        predicates, value expressions and their parser
@@ -81,6 +82,7 @@ pub(crate) use spec::checkpoint::{CLUSTER_SCHEME, CheckpointBackend};
 pub use spec::directory::{
     Compression, Dialect, Directory, FileFormat, LinePattern, SimilarFiles, SourceCleanup,
 };
+pub(crate) use spec::executors::{ExecutorRange, QUIET_CPUS, QUIET_MEM_MIB};
 pub use spec::generator::Generator;
 #[cfg(test)]
 pub(crate) use spec::generator::NEXMARK_COLUMNS;

@@ -7,6 +7,7 @@ pub(super) mod call;
 pub(super) mod checkpoint;
 pub(super) mod deduplicate;
 pub(crate) mod directory;
+pub(super) mod executors;
 pub(super) mod generator;
 pub(super) mod guarantee;
 pub(super) mod join;
@@ -32,6 +33,7 @@ pub(crate) use self::aggregate::MAX_AGGREGATES;
 pub use self::aggregate::{Aggregate, AggregateFunction, AggregateParameters, AggregateValue};
 pub use self::deduplicate::Deduplicate;
 pub(crate) use self::deduplicate::NullKeys;
+pub use self::executors::Executors;
 pub(crate) use self::selection::order::Order;
 pub use self::window::{CalendarUnit, Window};
 use super::expr::Expr;
@@ -72,6 +74,7 @@ pub struct Job {
     /// `None` if the job file sets `batch.max_records`.
     pub(crate) default_max_records: Option<u64>,
     pub executors: Executors,
+    pub(crate) executor_settings: executors::ExecutorSettings,
     /// Memory limit up to which a driver that runs out of memory is relaunched with more.
     pub driver_max_mem_mib: u64,
     /// Memory limit of the arrays of one group.
@@ -389,13 +392,6 @@ pub struct Batch {
     pub max_bytes: u64,
     /// A slot that has no result after this time gets a second attempt on another executor.
     pub slot_timeout: Duration,
-}
-
-#[derive(Clone, Debug)]
-pub struct Executors {
-    pub count: u32,
-    pub cpus: f64,
-    pub mem_mib: u64,
 }
 
 #[derive(Clone, Debug)]

@@ -11,6 +11,7 @@
 //!
 //! Nothing here is stored, and no result depends on it.
 
+pub(crate) mod cpu_wait;
 pub(crate) mod spacing;
 
 use std::time::Duration;
@@ -50,6 +51,9 @@ const SPARSE_GAPS: u32 = 8;
 /// The gap is at least this many commits long, or one less after a batch of a single write. Unlike the budget, this
 /// reacts within a few batches.
 const COMMITS_PER_GAP: u32 = 3;
+/// The gap is at least this multiple of the time that a batch waits for a CPU. Jobs on a busy host thus run fewer and
+/// larger batches until those waits are short, which leaves their receivers the time to acknowledge records.
+const CPU_WAITS_PER_GAP: u32 = 16;
 /// Bytes of keyed state per second of gap. A batch rewrites a twentieth of a small state, which is 2 MiB a second,
 /// and a smaller share of a large one.
 const STATE_BYTES_PER_SECOND: f64 = (40 << 20) as f64;
@@ -68,6 +72,8 @@ pub(crate) fn has_frequent_batches(job: &Job) -> bool {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BatchCost {
     pub(crate) commit_time: Duration,
+    /// How long the driver has waited for a CPU during the batch.
+    pub(crate) cpu_wait: Duration,
     /// Its plan was not stored before its commit.
     pub(crate) is_single_write: bool,
     /// Total size of the keyed state's files.
@@ -211,7 +217,8 @@ impl Schedule {
     }
 }
 
-/// The gap of a job that starts its batches on arrival: as short as the masters' log and the checkpoint allow.
+/// The gap of a job that starts its batches on arrival: as short as the masters' log, its host and the checkpoint
+/// allow.
 #[derive(Debug)]
 struct AdaptivePace {
     max_gap: Duration,
@@ -220,8 +227,9 @@ struct AdaptivePace {
     paced_time: Duration,
     /// The gap that keeps all such jobs together within [`LOG_BUDGET`].
     shared_gap: Duration,
-    /// Moving average.
+    /// Moving averages.
     commit_time: Duration,
+    cpu_wait: Duration,
     /// When the batches with dead letters so far would have ended at one in each interval.
     letters_end_at: Instant,
 }
@@ -234,6 +242,7 @@ impl AdaptivePace {
             paced_time: Duration::ZERO,
             shared_gap: MIN_GAP,
             commit_time: Duration::ZERO,
+            cpu_wait: Duration::ZERO,
             letters_end_at: now,
         }
     }
@@ -267,6 +276,8 @@ impl AdaptivePace {
     fn find_next_start(&mut self, started_at: Instant, cost: BatchCost) -> Instant {
         // An election must not slow the job down for long afterward.
         self.commit_time = (self.commit_time * 3 + cost.commit_time.min(self.max_gap / COMMITS_PER_GAP)) / 4;
+        self.cpu_wait = (self.cpu_wait * 3 + cost.cpu_wait.min(self.max_gap / CPU_WAITS_PER_GAP)) / 4;
+        let by_host = self.cpu_wait * CPU_WAITS_PER_GAP;
         let by_state = Duration::from_secs_f64(cost.state_bytes as f64 / STATE_BYTES_PER_SECOND);
 
         let mut by_letters = Duration::ZERO;
@@ -278,7 +289,7 @@ impl AdaptivePace {
         let by_sink = if cost.has_temporary_table { TEMPORARY_TABLE_GAP } else { Duration::ZERO };
         let commits = if cost.is_single_write { COMMITS_PER_GAP - 1 } else { COMMITS_PER_GAP };
         let by_log = self.shared_gap.max(self.commit_time * commits);
-        let gap = by_log.max(by_state).max(by_letters).max(by_sink).min(self.max_gap);
+        let gap = by_log.max(by_host).max(by_state).max(by_letters).max(by_sink).min(self.max_gap);
 
         self.paced_time += gap;
         started_at + gap

@@ -21,7 +21,8 @@ pub(super) fn list(now_ms: u64, job: &Job, fleet: &Fleet, placement: Option<&Dis
         return Vec::new();
     }
 
-    let resources = resources::scalars(job.executors.cpus, job.executors.mem_mib);
+    let (cpus, mem_mib) = job.find_standing_reservation();
+    let resources = resources::scalars(cpus, mem_mib);
     let demand = |name: String, count| Demand::new(name, resources.clone(), count).service();
     let mut refused = fleet.known_agents();
     let Some(placement) = placement else {
@@ -59,6 +60,13 @@ pub(super) fn describe_executor(job: &Job, offer: &v1::Offer) -> TaskTraits {
     traits
 }
 
+/// Returns the traits of an extra executor. The job runs without it, so it yields to work that has a claim to its room.
+pub(super) fn describe_extra_executor() -> TaskTraits {
+    let mut traits = TaskTraits::new(Workload::Batch);
+    traits.preemptible = true;
+    traits
+}
+
 fn name_for_any_agent(job: &Job) -> String {
     format!("{}-executors", job.name)
 }
@@ -75,8 +83,8 @@ mod tests {
     }
 
     fn demand(name: &str, count: u32) -> Demand {
-        let executors = job().executors;
-        Demand::new(name, resources::scalars(executors.cpus, executors.mem_mib), count).service()
+        let (cpus, mem_mib) = job().find_standing_reservation();
+        Demand::new(name, resources::scalars(cpus, mem_mib), count).service()
     }
 
     #[test]

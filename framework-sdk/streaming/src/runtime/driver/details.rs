@@ -35,7 +35,11 @@ impl DetailsWriter {
         }
 
         details.executors = Some(job.executors.count.into());
-        details.executor_resources = format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib);
+        // The masters explain a stall with these, but a driver that can run its slots never waits for an executor.
+        if job.count_standing_executors() > 0 {
+            let (cpus, mem_mib) = job.find_standing_reservation();
+            details.executor_resources = format!("cpus:{cpus};mem:{mem_mib}");
+        }
         Self { details, is_loaded: false, is_saved: false, next_write: Instant::now() }
     }
 

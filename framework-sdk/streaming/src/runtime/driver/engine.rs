@@ -73,6 +73,8 @@ const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct BatchWork {
     pub(crate) batch: u64,
+    /// The batch's scan has left input unread.
+    pub(crate) has_backlog: bool,
     /// One task per slot, without attempt IDs.
     pub(crate) tasks: Vec<SlotTask>,
     pub(crate) early_results: EarlyResults,
@@ -97,7 +99,7 @@ pub(crate) trait SlotExecutor: Send {
         0
     }
 
-    /// Returns how many executors are connected and respond, if slots run on executors.
+    /// Returns how many standing executors are connected and respond, if slots run on executors.
     fn count_responsive(&self) -> Option<u64> {
         None
     }
@@ -223,7 +225,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return Box::pin(self.close_output()).await;
         }
 
-        self.flush_exporter().await?;
+        self.store_last_conditions().await?;
         self.sweep().await;
         for note in &self.protocol.sections.status.notes {
             info!(note, "note on the job");
@@ -308,7 +310,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     async fn close_output(&mut self) -> Result<(), EngineError> {
         Box::pin(self.close_files()).await?;
         self.record_publication().await?;
-        self.flush_exporter().await?;
+        self.store_last_conditions().await?;
         info!(batch = self.protocol.committed.batch, "all committed output is published; stopping");
         Ok(())
     }

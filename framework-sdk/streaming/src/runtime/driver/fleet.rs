@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_sdk::v1::TaskState;
 
 use super::observer::{Contact, Peer};
+use crate::runtime::wire::ExecutorKind;
 use crate::storage::shared_dirs::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
@@ -80,12 +81,13 @@ pub(super) enum SlotActivity {
     Late,
 }
 
-/// The executors of one job, as this driver generation knows them.
+/// The executors of one job and one kind, as this driver generation knows them.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
     job: String,
     generation: u64,
-    /// The job's `executors.count`.
+    kind: ExecutorKind,
+    /// The job's `executors.count`, or the number that its load needs.
     configured: u32,
     /// Exceeds `configured` if more agents than that have a WAL disk.
     desired: u32,
@@ -129,6 +131,10 @@ impl Fleet {
             startup_timeout_ms: STARTUP_TIMEOUT_MS,
             ..Self::default()
         }
+    }
+
+    pub(super) fn with_kind(self, kind: ExecutorKind) -> Self {
+        Self { kind, ..self }
     }
 
     /// Sets the driver's agent for a new job. If only that agent has the directories, the job would not survive its
@@ -203,6 +209,11 @@ impl Fleet {
                 self.unfit_agents.remove(agent);
                 self.sharing_confirmed |= self.driver_agent.as_ref() != Some(agent);
             }
+        }
+
+        // No executor is going to show that such an agent has been repaired.
+        if self.desired == 0 {
+            self.unshared_agents.retain(|_, (_, at_ms)| now_ms < *at_ms + EXCLUSION_MS);
         }
 
         if now_ms >= STARTUP_PERIOD_MS {
@@ -415,6 +426,7 @@ impl Fleet {
     pub(super) fn has_no_usable_agent(&self, now_ms: u64) -> bool {
         let last_ms = self.unshared_agents.values().map(|(_, at_ms)| *at_ms).max();
         !self.sharing_confirmed
+            && self.desired > 0
             && self.missing(now_ms)
                 + self.driver_agent.as_deref().map_or(0, |driver_agent| self.count_on_agent(driver_agent))
                 >= self.desired
@@ -484,7 +496,9 @@ impl Fleet {
             let has_timed_out = !self.connected.contains(task)
                 && !spared.contains(task)
                 && is_overdue(executor, now_ms, self.startup_timeout_ms);
-            if !executor.killed && (excess_tasks.contains(task) || has_timed_out) {
+            // No executor would take its place, so a wrong suspicion costs nothing.
+            let is_unwanted = executor.is_silent && self.desired == 0;
+            if !executor.killed && (excess_tasks.contains(task) || has_timed_out || is_unwanted) {
                 executor.killed = true;
                 targets.push((task.clone(), executor.agent.clone()));
             }
@@ -526,7 +540,7 @@ impl Fleet {
     /// Records the launch of an executor on `agent` and returns its task ID.
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
-        let task = format!("{}-x{}-{}", self.job, self.generation, self.launched);
+        let task = self.kind.format_task_id(&self.job, self.generation, self.launched);
 
         let executor =
             ExecutorTask { agent, awaiting_connect: true, since_ms: now_ms, ..ExecutorTask::default() };
@@ -542,6 +556,23 @@ impl Fleet {
 
     pub(super) fn set_vacated_agents(&mut self, agents: BTreeSet<String>) {
         self.vacated_agents = agents;
+    }
+
+    /// Changes the number of executors that the job asks for. A spare that it has is then surplus.
+    pub(super) fn resize(&mut self, count: u32) {
+        if count != self.configured {
+            self.configured = count;
+            self.desired = count;
+            self.late_task = None;
+        }
+    }
+
+    pub(super) fn configured(&self) -> u32 {
+        self.configured
+    }
+
+    pub(super) fn count_working(&self) -> u32 {
+        u32::try_from(self.working().count()).unwrap_or(u32::MAX)
     }
 
     pub(super) fn set_desired(&mut self, desired: u32) {

@@ -1,14 +1,20 @@
 //! The driver's framework scheduler: subscribes under a fixed framework ID, maintains the desired number of executors,
 //! and shuts them down when the job finishes.
+//!
+//! ```text
+//! scaler.rs   how many executors the load needs (pure)
+//! elastic.rs  applies that number, and launches the extra executors
+//! health.rs   why executors are missing or cannot work
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tepui_proto::outcome::TaskOutcome;
+use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
-use tepui_proto::{drain, fencing};
+use tepui_proto::{drain, driver_limits, fencing};
 use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
-use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
+use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome, TaskTraits};
 use tepui_sdk::v1;
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::mpsc;
@@ -16,7 +22,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::fleet::Fleet;
+use self::scaler::Scaler;
+use super::fleet::{Fleet, KillTarget};
+use super::memory::RoomSearch;
 use super::pool::{ConnectedExecutors, PoolEvent};
 use super::receivers::ReceiverAgents;
 use super::{demands, resources};
@@ -28,10 +36,13 @@ use crate::runtime::python::placement::{attach_image, describe_unfit_agent};
 use crate::runtime::receiver::{
     DiskPlacement, WalDirFault, is_agent_probe, list_agent_probes, on_agent_probe,
 };
+use crate::runtime::wire::ExecutorKind;
 use crate::storage::conditions::{Conditions, StallReason};
 use crate::storage::shared_dirs::{self, SharedDir};
 
+mod elastic;
 mod health;
+mod scaler;
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
@@ -108,7 +119,17 @@ pub(crate) struct FrameworkScheduler {
     mark: Option<String>,
     /// The shared directory from which the sentinel file has disappeared, if any.
     lost_dir: Option<SharedDir>,
+    /// It has not committed anything yet.
+    is_new_job: bool,
+    /// The standing executors.
     fleet: Fleet,
+    extra: Fleet,
+    /// `None` if the number of executors is fixed.
+    scaler: Option<Scaler>,
+    extra_missing_since: Option<Instant>,
+    room_search: RoomSearch,
+    /// The offer with room for this driver's successor, and since when it is held.
+    held_offer: Option<(v1::OfferId, Instant)>,
     connected: ConnectedExecutors,
     conditions: Conditions,
     pool: mpsc::Sender<PoolEvent>,
@@ -147,14 +168,25 @@ impl FrameworkScheduler {
         pool: mpsc::Sender<PoolEvent>,
         handle: Handle,
     ) -> Self {
+        let create_fleet = |kind, count| {
+            Fleet::new(&job.name, environment.generation, count)
+                .with_kind(kind)
+                .with_artifacts(job.has_artifacts())
+                .with_silent_agent(silent_agent())
+        };
+
         Self {
             job: job.clone(),
             environment: environment.clone(),
             mark,
             lost_dir: None,
-            fleet: Fleet::new(&job.name, environment.generation, job.executors.count)
-                .with_artifacts(job.has_artifacts())
-                .with_silent_agent(silent_agent()),
+            is_new_job: false,
+            fleet: create_fleet(ExecutorKind::Standing, job.count_standing_executors()),
+            extra: create_fleet(ExecutorKind::Extra, 0),
+            scaler: job.find_executor_range().map(Scaler::new),
+            extra_missing_since: None,
+            room_search: RoomSearch::default(),
+            held_offer: None,
             connected,
             conditions,
             pool,
@@ -175,13 +207,20 @@ impl FrameworkScheduler {
     }
 
     /// Marks the job as one that has not committed anything yet.
-    pub(super) fn for_new_job(self) -> Self {
+    pub(super) fn for_new_job(mut self) -> Self {
+        self.start_sharing_check();
+        self.is_new_job = true;
         Self { fleet: self.fleet.with_driver_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
     }
 
     /// Marks the cluster as one whose agents may be on other hosts.
     pub(super) fn with_remote_agents(self) -> Self {
         Self { fleet: self.fleet.with_own_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
+    }
+
+    /// Returns the handle with which the driver looks for more memory in the offers.
+    pub(super) fn room_search(&self) -> RoomSearch {
+        self.room_search.clone()
     }
 
     /// Runs until `finished` is canceled, then shuts down all executors.
@@ -194,10 +233,12 @@ impl FrameworkScheduler {
         finished: CancellationToken,
     ) -> Result<(), FrameworkError> {
         let mut changes = self.connected.changes();
+        let room_search = self.room_search();
         loop {
             self.tick().await?;
 
-            let pause = if self.fleet.is_settled() { DISK_COUNT_INTERVAL } else { TICK_INTERVAL };
+            let is_settled = self.fleet.is_settled() && self.extra.is_settled();
+            let pause = if is_settled { DISK_COUNT_INTERVAL } else { TICK_INTERVAL };
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(FrameworkError::SubscriptionEnded) };
@@ -205,12 +246,25 @@ impl FrameworkScheduler {
                 }
                 () = sleep(pause) => {}
                 _ = changes.changed() => {}
+                () = room_search.wait_for_start() => self.revived = false,
                 () = finished.cancelled() => break,
             }
         }
 
         self.shut_down(&mut events).await;
         Ok(())
+    }
+
+    fn find_fleet(&mut self, task: &str) -> &mut Fleet {
+        if ExecutorKind::of(task) == ExecutorKind::Extra { &mut self.extra } else { &mut self.fleet }
+    }
+
+    fn list_tasks(&self) -> Vec<KillTarget> {
+        [self.fleet.tasks(), self.extra.tasks()].concat()
+    }
+
+    fn needs_offers(&self, now_ms: u64) -> bool {
+        self.fleet.missing(now_ms) > 0 || self.extra.missing(now_ms) > 0 || self.room_search.is_active()
     }
 
     fn now_ms(&self) -> u64 {
@@ -234,7 +288,7 @@ impl FrameworkScheduler {
                 self.revived = false;
 
                 // A leader may have accepted a kill, and failed before it was committed.
-                for (task, agent) in self.fleet.list_killed() {
+                for (task, agent) in [self.fleet.list_killed(), self.extra.list_killed()].concat() {
                     self.kill(&task, agent).await?;
                 }
                 info!(again, "subscribed");
@@ -259,14 +313,15 @@ impl FrameworkScheduler {
                     "executor status update"
                 );
 
+                let now_ms = self.now_ms();
                 if let Some(agent) = &agent {
                     self.record_host(agent, &status);
-                    self.on_outcome(agent, &TaskOutcome::of_status(&status)).await;
+                    self.on_outcome(&task, agent, &TaskOutcome::of_status(&status)).await;
                     if let Some(reason) = describe_unfit_agent(&self.job, agent, &status) {
-                        self.fleet.on_unfit(self.now_ms(), agent, reason);
+                        self.find_fleet(&task).on_unfit(now_ms, agent, reason);
                     }
                 }
-                self.fleet.on_status(self.now_ms(), &task, agent, status.state());
+                self.find_fleet(&task).on_status(now_ms, &task, agent, status.state());
 
                 if was_killed(&status) {
                     let reason = status.message().to_owned();
@@ -279,7 +334,7 @@ impl FrameworkScheduler {
                 let had_no_effect = !matches!(failed.outcome, Outcome::Unknown { .. });
                 if failed.call == v1::scheduler::call::Type::Accept && had_no_effect {
                     for task in &failed.task_ids {
-                        self.fleet.on_not_launched(task.value());
+                        self.find_fleet(task.value()).on_not_launched(task.value());
                     }
                 }
             }
@@ -305,9 +360,9 @@ impl FrameworkScheduler {
     }
 
     /// Handles the exit codes with which an executor reports that it cannot work on its agent.
-    async fn on_outcome(&mut self, agent: &str, outcome: &TaskOutcome) {
+    async fn on_outcome(&mut self, task: &str, agent: &str, outcome: &TaskOutcome) {
         if let Some(dir) = SharedDir::from_outcome(outcome) {
-            self.on_missing_dir(agent, dir).await;
+            self.on_missing_dir(task, agent, dir).await;
         }
         if let Some((receivers, fault)) = self.receivers.as_mut().zip(WalDirFault::from_outcome(outcome)) {
             receivers.on_fault(agent, fault, Instant::now());
@@ -317,12 +372,13 @@ impl FrameworkScheduler {
 
     /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
     /// gone here too.
-    async fn on_missing_dir(&mut self, agent: &str, dir: SharedDir) {
+    async fn on_missing_dir(&mut self, task: &str, agent: &str, dir: SharedDir) {
         self.lost_dir = shared_dirs::find_unshared_dir(&self.job, self.mark.as_deref()).await;
         if self.lost_dir.is_none() {
             let description = dir.describe(&self.job);
             warn!(agent, "{description} is missing or not shared on this agent; its executor cannot work");
-            self.fleet.on_unshared(self.now_ms(), agent, dir);
+            let now_ms = self.now_ms();
+            self.find_fleet(task).on_unshared(now_ms, agent, dir);
         }
     }
 
@@ -335,6 +391,7 @@ impl FrameworkScheduler {
             self.update_placement().await?;
         }
         self.update_fleet(now_ms);
+        self.scale(now_ms);
 
         self.connected.set_health(self.pool_health(now_ms));
         self.connected.hold.send_replace(self.describe_hold(now_ms));
@@ -352,6 +409,7 @@ impl FrameworkScheduler {
         let mut surplus =
             if self.job.source.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
         surplus.extend(self.fleet.take_surplus(now_ms));
+        surplus.extend(self.extra.take_surplus(now_ms));
         for (task, agent) in surplus {
             info!(task, "killing executor that is surplus or did not connect");
             self.connected.mark_surplus(&task);
@@ -366,15 +424,19 @@ impl FrameworkScheduler {
 
         if self.fleet.missing(now_ms) == 0 {
             self.missing_since = None;
+        } else if self.may_launch() && self.missing_since.is_none() {
+            self.missing_since = Some(Instant::now());
             self.revived = false;
-        } else if self.may_launch() {
-            self.missing_since.get_or_insert_with(Instant::now);
-            if !self.revived {
-                self.revived = true;
-                self.handle.revive(Vec::new()).await?;
-            }
         }
 
+        if !self.needs_offers(now_ms) {
+            self.revived = false;
+        } else if self.may_launch() && !self.revived {
+            self.revived = true;
+            self.handle.revive(Vec::new()).await?;
+        }
+
+        self.release_held_offer().await?;
         self.state_demands(now_ms).await?;
         self.probe_agents().await
     }
@@ -442,7 +504,7 @@ impl FrameworkScheduler {
 
         self.next_probe_at = Some(Instant::now() + AGENT_PROBE_INTERVAL);
         let mut probes = list_agent_probes(&self.job);
-        for task in self.fleet.list_untracked() {
+        for task in self.fleet.list_untracked().chain(self.extra.list_untracked()) {
             probes.push((v1::TaskId { value: Some(task.clone()) }, None));
         }
         if probes.is_empty() { Ok(()) } else { self.handle.reconcile(probes).await }
@@ -452,7 +514,11 @@ impl FrameworkScheduler {
         let timeout = *self.connected.suspicion_timeout.borrow();
         let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
         self.fleet.on_connected(now_ms, self.connected.executors());
-        self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
+        self.extra.on_connected(now_ms, self.connected.list_executors(ExecutorKind::Extra));
+
+        let silent = self.connected.silent_executors();
+        self.fleet.on_silent(&silent, timeout_ms);
+        self.extra.on_silent(&silent, timeout_ms);
         if !self.job.source.has_receivers() {
             self.fleet.on_activity(now_ms, self.connected.find_activity(), self.connected.list_failing());
         }
@@ -469,10 +535,6 @@ impl FrameworkScheduler {
         let now_ms = self.now_ms();
         self.update_fleet(now_ms);
 
-        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
-        // Spread over at least two agents if possible.
-        let preferred_per_agent = if spread { self.fleet.desired().div_ceil(2) } else { u32::MAX };
-
         self.update_placement().await?;
         if let Some(placement) = &self.placement {
             offers.sort_by_key(|offer| !placement.has_disk(offer));
@@ -480,49 +542,84 @@ impl FrameworkScheduler {
         // The masters may have evicted tasks for a directed offer, so it goes first and is used in full.
         offers.sort_by_key(|offer| offer.tepui_demand.is_none());
 
-        for offer in offers {
-            let Some(id) = offer.id.clone() else { continue };
-            let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
-            let mut remaining = Resources::from_proto(&offer.resources).unwrap_or_default();
-            let per_agent = if self.job.source.has_receivers() {
-                // Only one receiver can use an agent's disk.
-                1
-            } else if offer.tepui_demand.is_some() {
-                u32::MAX
-            } else {
-                preferred_per_agent
-            };
+        self.hold_room_for_driver(&mut offers, now_ms);
 
-            let mut tasks = Vec::new();
-            while self.may_launch()
-                && self.fleet.missing(now_ms) > 0
-                && self.fleet.may_launch_on(now_ms, &agent)
-                && self.fleet.count_on_agent(&agent) < per_agent
-                && self.suits_receiver(&offer, spread, now_ms)
-            {
-                let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
-                let Some(rest) = remaining.checked_sub(&taken) else { break };
-                remaining = rest;
-                let task = self.fleet.launch(now_ms, Some(agent.clone()));
-                let mut info = self.task_info(&task, &offer, &taken);
-                if let Some(receivers) = &mut self.receivers {
-                    receivers.on_launch(&agent, &offer, &mut info);
-                }
-                tasks.push(info);
+        for (index, offer) in offers.iter().enumerate() {
+            let Some(id) = offer.id.clone() else { continue };
+            let mut available = Resources::from_proto(&offer.resources).unwrap_or_default();
+
+            let mut tasks = self.place_standing_executors(offer, &mut available, now_ms);
+            if self.held_offer.is_none() {
+                tasks.extend(self.place_extra_executors(offer, available, offers.len() - index - 1, now_ms));
             }
 
             if tasks.is_empty() {
-                let wanted = self.fleet.missing(now_ms) > 0 || !self.may_launch();
+                let wanted = self.needs_offers(now_ms) || !self.may_launch();
                 self.handle.decline(vec![id], Some(if wanted { 1.0 } else { REFUSE_SECONDS })).await?;
             } else {
-                info!(agent, count = tasks.len(), "executors launched");
+                info!(
+                    agent = offer.agent_id.as_ref().map(|id| id.value()),
+                    count = tasks.len(),
+                    "executors launched"
+                );
                 self.handle.launch(vec![id], tasks).await?;
             }
         }
         Ok(())
     }
 
-    fn task_info(&self, task: &str, offer: &v1::Offer, resources: &Resources) -> v1::TaskInfo {
+    /// Returns the standing executors to launch on an offer, and takes their resources from `available`.
+    fn place_standing_executors(
+        &mut self,
+        offer: &v1::Offer,
+        available: &mut Resources,
+        now_ms: u64,
+    ) -> Vec<v1::TaskInfo> {
+        let agent = offer.agent_id.as_ref().map_or("", |id| id.value());
+        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
+        let per_agent = if self.job.source.has_receivers() {
+            // Only one receiver can use an agent's disk.
+            1
+        } else if offer.tepui_demand.is_some() || !spread {
+            u32::MAX
+        } else {
+            // Spread over at least two agents if possible.
+            self.fleet.desired().div_ceil(2)
+        };
+
+        let (cpus, mem_mib) = self.job.find_standing_reservation();
+        let mut tasks = Vec::new();
+        while self.may_launch()
+            && self.fleet.missing(now_ms) > 0
+            && self.fleet.may_launch_on(now_ms, agent)
+            && self.fleet.count_on_agent(agent) < per_agent
+            && self.suits_receiver(offer, spread, now_ms)
+        {
+            let Some(taken) = resources::take(available, cpus, mem_mib) else { break };
+            let Some(rest) = available.checked_sub(&taken) else { break };
+            *available = rest;
+
+            let task = self.fleet.launch(now_ms, Some(agent.to_owned()));
+            let mut info =
+                self.task_info(&task, offer, &taken, &demands::describe_executor(&self.job, offer));
+            if cpus < self.job.executors.cpus {
+                info.limits = driver_limits::to_task_limits(self.job.executors.mem_mib as f64);
+            }
+            if let Some(receivers) = &mut self.receivers {
+                receivers.on_launch(agent, offer, &mut info);
+            }
+            tasks.push(info);
+        }
+        tasks
+    }
+
+    fn task_info(
+        &self,
+        task: &str,
+        offer: &v1::Offer,
+        resources: &Resources,
+        traits: &TaskTraits,
+    ) -> v1::TaskInfo {
         let variables = [
             (MASTERS, self.environment.current_masters().join(",")),
             (DRIVER_NAME, self.environment.name.clone()),
@@ -541,7 +638,7 @@ impl FrameworkScheduler {
             ..v1::TaskInfo::default()
         };
         attach_image(&self.job, user, &mut info);
-        demands::describe_executor(&self.job, offer).add_to(&mut info);
+        traits.add_to(&mut info);
         info
     }
 
@@ -555,6 +652,7 @@ impl FrameworkScheduler {
     // masters tear down when its driver has finished.
     async fn shut_down(&mut self, events: &mut Events) {
         self.fleet.retire();
+        self.extra.retire();
         self.receivers = None;
         if self.state_demands(self.now_ms()).await.is_err() {
             debug!("the demands ended with the subscription");
@@ -563,7 +661,7 @@ impl FrameworkScheduler {
 
         let mut kill_at = Some(Instant::now() + SHUTDOWN_TIMEOUT / 2);
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
-        while !self.fleet.tasks().is_empty() && Instant::now() < deadline {
+        while !self.list_tasks().is_empty() && Instant::now() < deadline {
             let wait = tokio::time::sleep_until(kill_at.unwrap_or(deadline));
             tokio::select! {
                 event = events.next() => match event {
@@ -571,7 +669,7 @@ impl FrameworkScheduler {
                     None => return,
                 },
                 () = wait => if kill_at.take().is_some() {
-                    for (task, agent) in self.fleet.tasks() {
+                    for (task, agent) in self.list_tasks() {
                         if self.kill(&task, agent).await.is_err() {
                             return;
                         }
@@ -589,7 +687,7 @@ fn was_killed(status: &v1::TaskStatus) -> bool {
     const SIGTERM: u32 = 15;
 
     let outcome = TaskOutcome::of_status(status);
-    if outcome.cause() == tepui_proto::outcome::Cause::HostOutOfMemory {
+    if matches!(outcome.cause(), Cause::HostOutOfMemory | Cause::MemoryPressure) {
         return false;
     }
 
@@ -617,10 +715,12 @@ mod tests {
 
     #[test]
     fn the_hosts_lack_of_memory_is_not_blamed_on_the_executors_work() {
-        let outcome = TaskOutcome::from_wait_status(tepui_proto::outcome::Cause::HostOutOfMemory, 9);
-        let mut status =
-            v1::TaskStatus { tepui_outcome: Some(Box::new(outcome)), ..v1::TaskStatus::default() };
-        status.set_state(v1::TaskState::TaskFailed);
-        assert!(!was_killed(&status));
+        for cause in [Cause::HostOutOfMemory, Cause::MemoryPressure] {
+            let outcome = TaskOutcome::from_wait_status(cause, 9);
+            let mut status =
+                v1::TaskStatus { tepui_outcome: Some(Box::new(outcome)), ..v1::TaskStatus::default() };
+            status.set_state(v1::TaskState::TaskFailed);
+            assert!(!was_killed(&status), "{cause:?}");
+        }
     }
 }

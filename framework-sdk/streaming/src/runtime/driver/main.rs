@@ -91,7 +91,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         error!(key, path = %path.display(), "path must be absolute");
         return Ok(EXIT_DATA);
     }
-    let job = match job.with_functions(program.functions()) {
+    let mut job = match job.with_functions(program.functions()) {
         Ok(job) => job,
         Err(error) => {
             error!(%error, "this program cannot run the job");
@@ -99,10 +99,15 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         }
     };
 
+    if std::env::var_os(environment::ELASTIC).is_none() {
+        job.fix_executor_count();
+    }
+
     info!(job = job.name, generation = environment.generation, "driver starting");
     Box::pin(put_leader_first(&mut environment.masters)).await?;
 
     let mut options = environment::driver_options();
+    options.follows_host_load = true;
     match Box::pin(review_earlier_runs(&job, &environment, &mut options)).await {
         Ok(MemoryDecision::Run(note)) => options.note = note,
         Ok(MemoryDecision::Relaunch) => return Ok(EXIT_REPLACED),
@@ -110,13 +115,17 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         Err(error) => warn!(%error, "failed to check when and why the previous driver ended"),
     }
 
+    if options.avoids_slots {
+        job.keep_slots_out_of_driver();
+    }
+
     let tail = TailBuffer::default();
-    super::requests::spawn_server(tail.clone());
 
     // It outlives the selection, so that freeing a large state does not use up the time before SIGKILL.
     let mut running = Box::pin(run(&job, &environment, options, tail.clone()));
     let code = tokio::select! {
         code = &mut running => code?,
+        never = WakeFilter::new(super::requests::serve_requests(&environment, &tail)) => match never {},
         () = wait_for_sigterm(), if !job.sink.has(SinkCapability::GracefulTermination) => EXIT_TERMINATED,
     };
 
@@ -153,6 +162,7 @@ async fn review_earlier_runs(
     let masters = Masters::new(environment)?;
     let driver = masters.read_driver().await?;
     options.earlier_runs = EarlierRuns::new(&driver, environment.generation);
+    options.avoids_slots = memory::count_recent_crashes(&driver) > 0;
     memory::adjust(job, &masters, &driver).await
 }
 
@@ -285,7 +295,7 @@ pub(super) async fn run(
         mark,
         connected.clone(),
         conditions.clone(),
-        pool_events,
+        pool_events.clone(),
         handle,
     );
     let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
@@ -294,6 +304,16 @@ pub(super) async fn run(
     let own_ip = environment::own_address().await;
     let has_links = !own_ip.is_loopback();
     let framework = if has_links { framework.with_remote_agents() } else { framework };
+    let growing =
+        Box::pin(memory::follow_usage(job, environment, &conditions, &connected, framework.room_search()));
+    let working = Box::pin(pool::run_driver_worker(
+        job,
+        environment.generation,
+        Disk::DURABLE,
+        connected.clone(),
+        pool_events,
+    ));
+
     let finished = CancellationToken::new();
     let saving = Box::pin(save_tail_early(&tail, &register, &finished));
     let scheduling =
@@ -304,6 +324,8 @@ pub(super) async fn run(
     tokio::select! {
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
+        never = WakeFilter::new(growing) => match never {},
+        never = WakeFilter::new(working) => match never {},
         never = WakeFilter::new(observe_peers(job, &connected, waits())), if has_links => match never {},
     }
 }

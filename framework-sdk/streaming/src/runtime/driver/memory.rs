@@ -1,13 +1,19 @@
-//! Driver memory growth: a driver whose predecessor exceeded its memory limit asks the masters to relaunch it with
-//! twice as much, up to `driver.max_mem` and to what an agent can offer.
+//! Driver memory growth: a driver asks the masters to relaunch it with more memory, up to `driver.max_mem` and to what
+//! an agent can offer.
+//!
+//! It asks ahead of its limit (`growth.rs`), once an offer has shown room (`room.rs`). If its state was faster than
+//! that, its successor asks for twice as much.
 //!
 //! The driver decides this, not the masters, so that their supervisor and its stored state stay generic.
+
+mod growth;
+mod room;
 
 use std::time::Duration;
 
 use tepui_proto::outcome::{Cause, TaskOutcome};
 use tepui_proto::resources::Resources;
-use tepui_proto::{MediaType, wire};
+use tepui_proto::{MediaType, driver_limits, wire};
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
@@ -17,13 +23,18 @@ use tepui_sdk::v1;
 use tokio::time::Instant;
 use tracing::info;
 
+pub(super) use self::growth::{clear_problems, follow_usage};
+pub(super) use self::room::RoomSearch;
 use super::EXIT_DATA;
 use crate::language::job::Job;
+use crate::runtime::environment;
 
 /// Label of a driver whose memory has been raised. Its value is the submitted memory in MiB.
 const SUBMITTED_MEM_LABEL: &str = "tepui.submitted_mem";
 /// Shorter than the lease, which is not yet being renewed.
 const MASTERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of earlier generations whose crash keeps slots out of the driver. Growth after a crash takes two.
+const SUSPECT_GENERATIONS: usize = 4;
 
 /// What a starting driver does about its memory.
 pub(super) enum MemoryDecision {
@@ -41,31 +52,48 @@ pub(super) async fn adjust(
     masters: &Masters<'_>,
     driver: &Driver,
 ) -> anyhow::Result<MemoryDecision> {
-    let mut spec = driver.spec.clone().unwrap_or_default();
+    let spec = driver.spec.clone().unwrap_or_default();
     let mem = mem_mib(&spec.resources);
 
     let has_run_out = driver.generation() == masters.environment.generation
         && exceeded_limit_mib(driver).is_some_and(|limit| limit >= mem);
     if !has_run_out {
         let note =
-            |submitted| format!("the driver ran out of memory with {submitted} MiB and now has {mem} MiB");
+            |submitted| format!("the driver has outgrown its first {submitted} MiB and now has {mem} MiB");
         return Ok(MemoryDecision::Run(submitted_mem_mib(&spec).map(note)));
     }
 
-    let agents = masters.read_agents_mib().await?;
-    let raised = match next_mem_mib(job, mem, &agents) {
-        Ok(raised) => raised,
+    // A host that runs short kills a burstable driver for exceeding its reservation, which may be far below its limit.
+    let used = exceeded_limit_mib(driver).unwrap_or(mem).min(limit_mib(&spec));
+    let ceiling = Ceiling::find(job, &masters.read_agents_mib().await?);
+    match ceiling.double(used) {
+        Ok(raised) => masters.resize(&spec, raised).await?,
+        // The job may fit without the slot that the previous generation ran.
+        Err(_) if job.count_standing_executors() == 0 && count_recent_crashes(driver) == 1 => {
+            return Ok(MemoryDecision::Run(None));
+        }
         Err(exhausted) => return Ok(MemoryDecision::Fail(exhausted.to_string())),
-    };
-
-    // Updates are unconditional, so check once more that no operator has changed the job.
-    if masters.read_driver().await?.spec == driver.spec {
-        info!(from_mib = mem, to_mib = raised, "relaunching the driver with more memory");
-        raise(&mut spec, raised);
-        let update_driver = Some(call::UpdateDriver { spec: Some(spec), grace_ms: None });
-        masters.call(call::Type::UpdateDriver, Call { update_driver, ..Call::default() }).await?;
     }
     Ok(MemoryDecision::Relaunch)
+}
+
+/// Returns how many recent generations have run out of memory or crashed, as a slot could make it.
+pub(super) fn count_recent_crashes(driver: &Driver) -> usize {
+    use nix::sys::signal::Signal::{SIGABRT, SIGSEGV};
+
+    let is_crash = |outcome: &TaskOutcome| {
+        outcome.cause() == Cause::MemoryLimit
+            || [SIGABRT, SIGSEGV].iter().any(|signal| outcome.signal == Some(*signal as u32))
+    };
+    driver
+        .attempts
+        .iter()
+        .rev()
+        .skip(1)
+        .take(SUSPECT_GENERATIONS)
+        .map(TaskOutcome::of_attempt)
+        .filter(is_crash)
+        .count()
 }
 
 /// Operator calls that are authenticated by the driver's token.
@@ -91,6 +119,20 @@ impl<'a> Masters<'a> {
         Ok(response.get_drivers.unwrap_or_default().drivers.pop().unwrap_or_default())
     }
 
+    /// Relaunches the driver, whose specification was `spec`, with `to_mib` of memory.
+    async fn resize(&self, spec: &DriverSpec, to_mib: u64) -> anyhow::Result<()> {
+        // Updates are unconditional, so check once more that no operator has changed the job.
+        if self.read_driver().await?.spec.as_ref() != Some(spec) {
+            return Ok(());
+        }
+
+        info!(from_mib = mem_mib(&spec.resources), to_mib, "relaunching the driver with more memory");
+        let mut spec = spec.clone();
+        raise(&mut spec, to_mib);
+        let update_driver = Some(call::UpdateDriver { spec: Some(spec), grace_ms: None });
+        self.call(call::Type::UpdateDriver, Call { update_driver, ..Call::default() }).await.map(drop)
+    }
+
     async fn read_agents_mib(&self) -> anyhow::Result<Vec<u64>> {
         let request = Request::post("/api/v1", MediaType::Json, r#"{"type":"GET_AGENTS"}"#.into())
             .header(DRIVER_TOKEN, &self.environment.token);
@@ -108,7 +150,12 @@ impl<'a> Masters<'a> {
 pub(crate) fn inherit(spec: &mut DriverSpec, previous: &DriverSpec, max_mem_mib: u64) {
     let submitted = mem_mib(&spec.resources);
     let grown = mem_mib(&previous.resources).min(max_mem_mib);
-    if submitted_mem_mib(previous) == Some(submitted) && grown > submitted {
+
+    // The default memory of a driver changes with `executors.count`, but its state does not.
+    let has_other_default = environment::has_elastic_mark(spec) != environment::has_elastic_mark(previous);
+    let is_comparable =
+        submitted_mem_mib(previous).is_some_and(|earlier| earlier == submitted || has_other_default);
+    if is_comparable && grown > submitted {
         raise(spec, grown);
     }
 }
@@ -125,20 +172,53 @@ struct MemoryExhausted {
     remedy: &'static str,
 }
 
-/// Returns the memory to try after `mem_mib`, given that of each agent.
-fn next_mem_mib(job: &Job, mem_mib: u64, agents_mib: &[u64]) -> Result<u64, MemoryExhausted> {
-    // The job's executors may all be on the largest agent.
-    let executors_mib = u64::from(job.executors.count) * job.executors.mem_mib;
-    let available = agents_mib.iter().max().map_or(0, |mib| mib - executors_mib.min(mib / 2));
+/// The most memory that a driver can get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ceiling {
+    MaxMem(u64),
+    LargestAgent(u64),
+}
 
-    let (limit, remedy) = if mem_mib >= job.driver_max_mem_mib {
-        ("which is its limit", "raise `driver.max_mem`")
-    } else if mem_mib >= available {
-        ("and no agent has room for more", "add a larger agent")
-    } else {
-        return Ok((mem_mib * 2).min(job.driver_max_mem_mib).min(available));
-    };
-    Err(MemoryExhausted { mem_mib, limit, remedy })
+impl Ceiling {
+    /// Finds the ceiling, given the memory of each agent.
+    fn find(job: &Job, agents_mib: &[u64]) -> Self {
+        // The job's executors may all be on the largest agent.
+        let (_, executor_mib) = job.find_standing_reservation();
+        let executors_mib = u64::from(job.count_standing_executors()) * executor_mib;
+        let available = agents_mib.iter().max().map_or(0, |mib| mib - executors_mib.min(mib / 2));
+
+        if job.driver_max_mem_mib <= available {
+            Self::MaxMem(job.driver_max_mem_mib)
+        } else {
+            Self::LargestAgent(available)
+        }
+    }
+
+    fn mib(self) -> u64 {
+        match self {
+            Self::MaxMem(mib) | Self::LargestAgent(mib) => mib,
+        }
+    }
+
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::MaxMem(_) => "raise `driver.max_mem`",
+            Self::LargestAgent(_) => "add a larger agent",
+        }
+    }
+
+    /// Returns the memory to try after `mem_mib` was too little.
+    fn double(self, mem_mib: u64) -> Result<u64, MemoryExhausted> {
+        if mem_mib < self.mib() {
+            return Ok((mem_mib * 2).min(self.mib()));
+        }
+
+        let limit = match self {
+            Self::MaxMem(_) => "which is its limit",
+            Self::LargestAgent(_) => "and no agent has room for more",
+        };
+        Err(MemoryExhausted { mem_mib, limit, remedy: self.remedy() })
+    }
 }
 
 /// Returns the memory limit that the previous launch exceeded, if it did.
@@ -156,6 +236,11 @@ fn exceeded_limit_mib(driver: &Driver) -> Option<u64> {
 
 fn mem_mib(resources: &[v1::Resource]) -> u64 {
     Resources::from_proto(resources).map_or(0, |resources| resources.scalar("mem").0.unsigned_abs() / 1000)
+}
+
+/// Returns the memory that a driver may use, which a burstable one has not reserved in full.
+pub(crate) fn limit_mib(spec: &DriverSpec) -> u64 {
+    mem_mib(&spec.resources).max(driver_limits::find_mem_mib(&spec.labels).unwrap_or(0))
 }
 
 /// Returns the memory that a driver had before any growth.
@@ -201,13 +286,15 @@ mod tests {
 
     fn job() -> Job {
         let text = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'\n\
-                    driver.max_mem = 1000";
+                    driver.max_mem = 1000\nexecutors.count = 2";
         Job::from_toml_str(text).unwrap()
     }
 
     #[test]
     fn memory_doubles_up_to_the_limit_and_the_largest_agent() {
-        let next = |mem, agents: &[u64]| next_mem_mib(&job(), mem, agents).map_err(|error| error.to_string());
+        let next = |mem, agents: &[u64]| {
+            Ceiling::find(&job(), agents).double(mem).map_err(|error| error.to_string())
+        };
         assert_eq!(
             [next(128, &[8000]), next(512, &[8000]), next(512, &[300, 1024])],
             [Ok(256), Ok(1000), Ok(768)]
@@ -228,6 +315,19 @@ mod tests {
             let outcome = Some(TaskOutcome { limit_bytes: Some(64 << 20), ..TaskOutcome::new(cause) });
             let attempts = vec![Attempt { outcome, ..Attempt::default() }, Attempt::default()];
             assert_eq!(exceeded_limit_mib(&Driver { attempts, ..Driver::default() }), expected, "{cause:?}");
+        }
+    }
+
+    #[test]
+    fn grown_memory_outlasts_a_change_between_fixed_and_elastic_executors() {
+        let fixed = driver_spec(&job()).unwrap();
+        let elastic = Job::from_toml_str(&job().as_toml().replace("executors.count = 2", "")).unwrap();
+        let elastic = driver_spec(&elastic).unwrap();
+
+        for (mut previous, mut next) in [(fixed.clone(), elastic.clone()), (elastic, fixed)] {
+            raise(&mut previous, 900);
+            inherit(&mut next, &previous, 1000);
+            assert_eq!(mem_mib(&next.resources), 900);
         }
     }
 

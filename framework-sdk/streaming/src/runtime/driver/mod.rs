@@ -7,12 +7,12 @@
 //! deduplication.rs     the keys of a batch's slots → their duplicates
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
-//! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
+//! framework.rs         offers, launches, scaling, reconciliation; fleet.rs: executor accounting
 //! observer/            what the driver waits for, as reported to the masters' failure detector
 //! receivers.rs         zones, drains and unusable directories of the agents with receivers
 //! demands.rs           what the driver tells the masters about the executors that it waits for
 //! resources.rs         the resources of drivers and executors
-//! memory.rs            relaunches a driver that ran out of memory with more
+//! memory.rs            relaunches the driver with more memory as its state grows
 //! history.rs           the history of recent batches
 //! pauses.rs            how long each recovery has paused the job
 //! requests.rs          savepoints and scaling for the dashboard, and reads of the tail

@@ -43,7 +43,7 @@ impl ReceiverAgents {
         let receiver = job.source.receiver()?;
         Some(Self {
             receiver: Receiver::clone(receiver),
-            count: job.executors.count,
+            count: job.count_standing_executors(),
             client: WalClient::of(job),
             zones: BTreeMap::new(),
             faults: BTreeMap::new(),

@@ -1,9 +1,10 @@
 //! Request server: executes the dashboard's actions that need the job's files or its parser. The masters authorize and
 //! relay them. A read-only request is a [`TailQuery`].
 //!
-//! It has its own thread, because copying a savepoint blocks. An action returns a `Result<String, String>` as JSON.
+//! An action gets a thread, because copying a savepoint blocks. It returns a `Result<String, String>` as JSON.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::relay::RequestReceiver;
 use tepui_sdk::state::RegisterClient;
 use tepui_sdk::tepui::operator::RelayedMessage;
+use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
 use super::tail::{TailBuffer, decode_saved};
@@ -48,23 +50,15 @@ enum Command {
     },
 }
 
-/// Serves requests until the process exits.
-pub(super) fn spawn_server(tail: TailBuffer) {
-    let run = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(Box::pin(serve(&tail)))
-    };
-    let report =
-        |error: anyhow::Error| warn!(%error, "this job cannot serve its tail, or actions of the dashboard");
-    let thread = std::thread::Builder::new().name("requests".to_owned());
-    if let Err(error) = thread.spawn(move || run().unwrap_or_else(report)) {
-        report(error.into());
-    }
+/// Serves requests while polled.
+pub(super) async fn serve_requests(driver: &DriverEnvironment, tail: &TailBuffer) -> Infallible {
+    let Err(error) = Box::pin(serve(driver, tail)).await;
+    warn!(%error, "this job cannot serve its tail, or actions of the dashboard");
+    std::future::pending().await
 }
 
-async fn serve(tail: &TailBuffer) -> anyhow::Result<()> {
-    let driver = DriverEnvironment::from_env()?;
-    let registers = RegisterClient::from_environment(&driver)?;
+async fn serve(driver: &DriverEnvironment, tail: &TailBuffer) -> anyhow::Result<Infallible> {
+    let registers = RegisterClient::from_environment(driver)?;
     let client = Client::new(driver.masters.clone())?.for_background_polls();
     let receiver = RequestReceiver::new(client, &driver.name, &driver.token);
     let mut cache = VecDeque::new();
@@ -87,7 +81,7 @@ async fn serve(tail: &TailBuffer) -> anyhow::Result<()> {
             let body = if is_read {
                 serde_json::to_vec(&Box::pin(read_tail(&message, &registers, tail, &mut saved)).await)?
             } else {
-                serde_json::to_vec(&Box::pin(execute_once(&message, &registers, &mut cache)).await)?
+                serde_json::to_vec(&Box::pin(execute_once(&message, &mut cache)).await)?
             };
 
             let response = RelayedMessage { body: Some(body.into()), ..message };
@@ -120,7 +114,6 @@ async fn read_tail(
 
 async fn execute_once(
     message: &RelayedMessage,
-    registers: &RegisterClient,
     cache: &mut VecDeque<(String, Result<String, String>)>,
 ) -> Result<String, String> {
     let Request { key, command } =
@@ -129,7 +122,7 @@ async fn execute_once(
         return result.clone();
     }
 
-    let result = Box::pin(execute(command, registers)).await.map_err(|error| format!("{error:#}"));
+    let result = execute_on_thread(command).await.map_err(|error| format!("{error:#}"));
     if let Err(error) = &result {
         warn!(error, "a request failed");
     }
@@ -139,19 +132,31 @@ async fn execute_once(
     result
 }
 
-async fn execute(command: Command, registers: &RegisterClient) -> anyhow::Result<String> {
+async fn execute_on_thread(command: Command) -> anyhow::Result<String> {
+    let run = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(Box::pin(execute(command)))
+    };
+
+    let (sender, result) = oneshot::channel();
+    std::thread::Builder::new().name("request".to_owned()).spawn(move || drop(sender.send(run())))?;
+    result.await?
+}
+
+async fn execute(command: Command) -> anyhow::Result<String> {
     match command {
         Command::Savepoint { path } => {
             anyhow::ensure!(path.is_absolute(), "the savepoint's path must be absolute");
             let job = environment::decode(&std::env::var(environment::JOB)?)?;
+            let driver = DriverEnvironment::from_env()?;
+            let registers = RegisterClient::from_environment(&driver)?;
             if let Some(cluster) = job.checkpoint.cluster() {
                 // Copying blocks this thread, and with it the connections of its other clients.
-                let driver = DriverEnvironment::from_env()?;
                 let client = Client::new(driver.masters.clone())?;
                 cluster.connect(client, &job.name, ClusterAccess::Driver(driver));
             }
 
-            let read = async || Box::pin(read_register(registers)).await;
+            let read = async || Box::pin(read_register(&registers)).await;
             let taken = Box::pin(savepoint::take(&job, &path, PUBLISH_TIMEOUT, read)).await?;
             Ok(format!("saved {} after batch {} to {}", job.name, taken.committed.batch, path.display()))
         }

@@ -1,23 +1,20 @@
 //! Resource selection for executors and drivers.
 
 use tepui_proto::placement::find_owner;
-use tepui_proto::resources::{Amount, Millis, Resources};
+use tepui_proto::resources::{Amount, Identity, Millis, Resources};
 use tepui_sdk::v1;
 
-use crate::language::job::Executors;
-
-/// Takes the resources of one executor from `offered`, or returns `None` if they do not fit. Reserved and unreserved
+/// Takes the resources of one process from `offered`, or returns `None` if they do not fit. Reserved and unreserved
 /// resources are treated alike; revocable ones, and those that a service instance owns, are never used.
-pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resources> {
+pub(super) fn take(offered: &Resources, cpus: f64, mem_mib: u64) -> Option<Resources> {
     let mut taken = Resources::new();
-    let mem = Millis(i64::try_from(executors.mem_mib).ok()?.checked_mul(1000)?);
+    let mem = Millis(i64::try_from(mem_mib).ok()?.checked_mul(1000)?);
 
-    for (name, wanted) in [("cpus", Millis::from_f64(executors.cpus)?), ("mem", mem)] {
+    for (name, wanted) in [("cpus", Millis::from_f64(cpus)?), ("mem", mem)] {
         let mut left = wanted;
         for (identity, amount) in offered.iter() {
             let Amount::Scalar(available) = amount else { continue };
-            let is_usable = !identity.is_revocable() && find_owner(identity).is_none();
-            if identity.name() != name || !is_usable || left <= Millis::ZERO {
+            if identity.name() != name || !is_usable(identity) || left <= Millis::ZERO {
                 continue;
             }
 
@@ -33,6 +30,15 @@ pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resourc
     Some(taken)
 }
 
+/// Returns the most memory that [`take`] can take from `offered`.
+pub(super) fn count_mem_mib(offered: &Resources) -> u64 {
+    offered.filter(is_usable).scalar("mem").0.unsigned_abs() / 1000
+}
+
+fn is_usable(identity: &Identity) -> bool {
+    !identity.is_revocable() && find_owner(identity).is_none()
+}
+
 /// Returns plain CPU and memory resources for a driver or executor, not tied to an offer.
 pub(crate) fn scalars(cpus: f64, mem_mib: u64) -> Vec<v1::Resource> {
     let mem = i64::try_from(mem_mib).unwrap_or(i64::MAX).saturating_mul(1000);
@@ -46,13 +52,12 @@ mod tests {
 
     #[test]
     fn combines_reserved_and_unreserved_resources_or_takes_nothing() {
-        let executors = Executors { count: 1, cpus: 1.5, mem_mib: 64 };
         let offered = Resources::parse("cpus(web):1;cpus:1;mem:64;disk:100").unwrap();
-        let taken = take(&offered, &executors).unwrap();
+        let taken = take(&offered, 1.5, 64).unwrap();
         assert_eq!((taken.scalar("cpus"), taken.scalar("mem")), (Millis(1500), Millis(64_000)));
         assert!(offered.contains(&taken));
         let left = offered.checked_sub(&taken).unwrap();
-        assert_eq!(take(&left, &executors), None);
+        assert_eq!(take(&left, 1.5, 64), None);
     }
 
     #[test]
@@ -64,6 +69,6 @@ mod tests {
         let reservation =
             Reservation { kind: ReservationKind::Dynamic, role: "web".into(), principal: None, labels };
         let offered = Resources::parse("cpus:1;mem:64").unwrap().reserve(&reservation);
-        assert_eq!(take(&offered, &Executors { count: 1, cpus: 1.0, mem_mib: 64 }), None);
+        assert_eq!(take(&offered, 1.0, 64), None);
     }
 }

@@ -18,6 +18,7 @@ pub(crate) use generation::GENERATION_FILE;
 use generation::HighestGeneration;
 use locate::{DriverLocation, DriverLocator};
 pub use main::executor_main;
+pub(crate) use session::Worker;
 
 #[cfg(test)]
 pub(crate) use {

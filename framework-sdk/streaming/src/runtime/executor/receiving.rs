@@ -1,4 +1,5 @@
-//! Starts an executor's receiver, once it is known that the executor can work on this agent.
+//! Starts an executor's receiver, once it is known that the executor can work on this agent. An extra executor has
+//! none, and only follows the roster to find the WALs that its slots read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +11,10 @@ use tepui_sdk::state_store::RegisterReader;
 use super::{DriverLocation, DriverLocator};
 use crate::language::job::{Job, Receiver};
 use crate::runtime::environment;
-use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverExit, ReceiverHost, run_receiver};
+use crate::runtime::receiver::{RECEIVERS_KEY, ReceiverExit, ReceiverHost, follow_roster, run_receiver};
+use crate::runtime::wire::ExecutorKind;
 use crate::storage::register::{REGISTER_KEY, StoreError, StoredJob};
+use crate::storage::wal::client::WalClient;
 use crate::storage::{Disk, shared_dirs};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -50,6 +53,10 @@ pub(super) async fn run(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
+
+    if ExecutorKind::of(task) == ExecutorKind::Extra {
+        match follow_roster(&WalClient::of(job), read_roster, wait_for_roster).await {}
+    }
 
     // A receiver checks records as the slots will, and so under the same rules.
     let job = &loop {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
-use tokio::io::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -40,7 +40,7 @@ const MAX_LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 const OUTBOX_CAPACITY: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum SessionEnd {
+pub(crate) enum SessionEnd {
     /// The driver is gone or unreachable. A successor may appear.
     Lost(String),
     /// The driver is silent, and the register names this newer generation.
@@ -50,7 +50,7 @@ pub(super) enum SessionEnd {
 }
 
 /// Executor state that is shared by all sessions.
-pub(super) struct Worker {
+pub(crate) struct Worker {
     job: Job,
     name: String,
     capacity: u32,
@@ -64,7 +64,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(job: &Job, name: &str, capacity: u32, disk: Disk) -> Self {
+    pub(crate) fn new(job: &Job, name: &str, capacity: u32, disk: Disk) -> Self {
         let uses_tls = environment::executor_uses_tls();
         Self {
             job: job.clone(),
@@ -183,7 +183,12 @@ impl Worker {
         Ok((stream, generation))
     }
 
-    async fn run_session(&self, stream: MaybeTls, generation: u64) -> SessionEnd {
+    /// Runs the slots that an authenticated driver sends, until the connection ends.
+    pub(crate) async fn run_session(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        generation: u64,
+    ) -> SessionEnd {
         let (reader, writer) = tokio::io::split(stream);
         let (responses, outbox) = mpsc::channel(OUTBOX_CAPACITY);
         tokio::select! {
@@ -194,7 +199,7 @@ impl Worker {
 
     async fn receive(
         &self,
-        mut reader: ReadHalf<MaybeTls>,
+        mut reader: impl AsyncRead + Unpin,
         generation: u64,
         responses: mpsc::Sender<FromExecutor>,
     ) -> SessionEnd {
@@ -353,7 +358,7 @@ impl Runners {
     }
 }
 
-async fn send(mut writer: WriteHalf<MaybeTls>, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
+async fn send(mut writer: impl AsyncWrite + Unpin, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
     while let Some(message) = outbox.recv().await {
         if let Err(error) = write_frame(&mut writer, &message).await {
             return error.to_string();

@@ -2,6 +2,7 @@
 //! executors are reassigned, and unauthenticated peers are rejected.
 
 mod deduplication;
+mod scaling;
 mod slow_functions;
 
 use std::collections::BTreeMap;
@@ -88,6 +89,8 @@ struct Fixture {
     job: Job,
     register: MemoryRegister,
     executors: JoinSet<ExecutorExit>,
+    /// The driver runs slots while it has no executor.
+    has_driver_worker: bool,
 }
 
 impl Fixture {
@@ -107,7 +110,13 @@ impl Fixture {
              [batch]\ninterval_ms = 20\nmax_records = 40\n[backpressure]\nenabled = false\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        Self { dir, job, register: MemoryRegister::default(), executors: JoinSet::new() }
+        Self {
+            dir,
+            job,
+            register: MemoryRegister::default(),
+            executors: JoinSet::new(),
+            has_driver_worker: false,
+        }
     }
 
     fn start_executor(&mut self, name: &str) -> AbortHandle {
@@ -130,6 +139,11 @@ impl Fixture {
         let (events, inbox) = pool::event_channel();
         let admission = Admission::new(&self.job, generation, key);
         let connected = ConnectedExecutors::default();
+        if self.has_driver_worker {
+            connected.allow_driver_worker();
+        }
+        let worker =
+            pool::run_driver_worker(&self.job, generation, Disk::VOLATILE, connected.clone(), events.clone());
         let listener = Listener::new(listener, admission, connected.clone(), events);
         let mut engine = Engine::new(EngineSetup {
             job: self.job.clone(),
@@ -145,6 +159,7 @@ impl Fixture {
         let result = tokio::select! {
             result = timeout(TIMEOUT, Box::pin(engine.run())) => result.expect("the driver is stuck"),
             () = listener.run() => unreachable!("it runs until it is dropped"),
+            never = Box::pin(worker) => match never {},
         };
         (result, engine.register().clone())
     }

@@ -42,7 +42,7 @@ impl Default for Admission {
 
 /// Keeps this process's roster up to date. `read` returns the register's latest value, and `wait_for_change`
 /// returns once there may be a newer one.
-pub(super) async fn follow_roster<F, W>(
+pub(crate) async fn follow_roster<F, W>(
     client: &WalClient,
     read: impl Fn() -> F,
     wait_for_change: impl Fn() -> W,

@@ -148,7 +148,7 @@ impl DiskPlacement {
         let receiver = job.source.receiver()?;
         let disks = WalClient::of(job).known_endpoints();
 
-        Some(Self::new(disks, receiver.retired_agents.clone(), job.executors.count))
+        Some(Self::new(disks, receiver.retired_agents.clone(), job.count_standing_executors()))
     }
 
     pub(crate) fn new(disks: Vec<WalEndpoint>, retired_agents: Vec<String>, count: u32) -> Self {

@@ -53,6 +53,7 @@ mod wal_server;
 mod wal_writer;
 
 pub use crate::storage::wal::roster::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
+pub(crate) use admission::follow_roster;
 pub(crate) use disks::{
     DiskPlacement, describe_stopped_receiver, find_wal_warning, load_disks, read_disk_files, snapshot_disks,
 };

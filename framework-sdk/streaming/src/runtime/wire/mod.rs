@@ -14,11 +14,13 @@
 //! TLS, whose CA is derived from the key.
 
 pub(crate) mod auth;
+mod executor_kind;
 mod frame;
 mod handshake;
 mod message;
 mod payload;
 
+pub(crate) use executor_kind::{DRIVER_WORKER, ExecutorKind};
 pub(crate) use frame::{FrameError, read_frame, read_handshake_frame, write_frame};
 pub(crate) use handshake::HandshakeError;
 pub(crate) use message::{FromExecutor, ToExecutor};

@@ -6,7 +6,6 @@
 use anyhow::Context;
 use serde::Deserialize;
 use tepui_proto::MediaType;
-use tepui_proto::resources::Resources;
 use tepui_proto::stream_stop;
 use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
@@ -14,11 +13,9 @@ use tepui_sdk::tepui::operator::DriverSpec;
 use tepui_sdk::transport::Request;
 
 use super::files::set_key;
-use super::{
-    DRIVER_CPUS, DRIVER_MEM_MIB, SubmitterDefaults, default_mem_mib, is_stream, job_of, set_defaults,
-};
+use super::{SubmitterDefaults, is_elastic, is_stream, job_of, set_defaults, sizing};
 use crate::language::job::Job;
-use crate::runtime::driver::{memory, scalars};
+use crate::runtime::driver::memory;
 
 /// What becomes of the settings that a submission does not name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,13 +50,16 @@ pub async fn prepare_update(
     settings: PreviousSettings,
 ) -> anyhow::Result<Vec<String>> {
     let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
+    let mut warnings = Vec::from_iter(Box::pin(sizing::adapt_to_cluster(client, spec)).await);
+
     let Some(previous) = drivers.pop().and_then(|driver| driver.spec) else {
-        return set_defaults(spec, defaults).map(|()| Vec::new());
+        return set_defaults(spec, defaults).map(|()| warnings);
     };
 
     // If the secrets cannot be listed, all are kept.
     let deleted = Box::pin(find_deleted_secrets(client, &previous)).await.unwrap_or_default();
-    merge(spec, &previous, &deleted, defaults, settings)
+    warnings.extend(merge(spec, &previous, &deleted, defaults, settings)?);
+    Ok(warnings)
 }
 
 /// Returns the secrets of a driver that its role no longer has. Keeping one would prevent the next launch.
@@ -111,9 +111,14 @@ fn merge(
     if let Some((before, after)) = previous_job.zip(job_of(spec)?)
         && after.executors.count < before.executors.count
     {
+        let count = if is_elastic(spec) {
+            "as many as its load needs".to_owned()
+        } else {
+            after.executors.count.to_string()
+        };
         warnings.push(format!(
-            "{} goes from {} executors to {}; `executors.count` in the file overrides `tepui stream scale`",
-            after.name, before.executors.count, after.executors.count
+            "{} goes from {} executors to {count}; `executors.count` in the file overrides `tepui stream scale`",
+            after.name, before.executors.count
         ));
     }
     Ok(warnings)
@@ -164,12 +169,7 @@ fn keep_driver_settings(spec: &mut DriverSpec, previous: &DriverSpec, previous_j
     let mut previous = memory::without_growth(previous);
     stream_stop::restore_policy(&mut previous);
 
-    // Default resources follow the job, except those that release 0.1.0 gave to every job.
-    let default_mib = previous_job.map(default_mem_mib).filter(|mib| *mib != DRIVER_MEM_MIB);
-    let defaults = default_mib.and_then(|mib| Resources::from_proto(&scalars(DRIVER_CPUS, mib)).ok());
-    if Resources::from_proto(&previous.resources).ok() == defaults {
-        previous.resources.clone_from(&spec.resources);
-    }
+    sizing::inherit(spec, &mut previous, previous_job);
 
     let DriverSpec { name, role, command, principal, labels, .. } = std::mem::take(spec);
     *spec = DriverSpec { name, role, command, principal, ..previous };
@@ -213,7 +213,8 @@ mod tests {
     use tepui_sdk::tepui::operator::supervise::Policy;
 
     use super::*;
-    use crate::tools::submit::{driver_spec, publish_only};
+    use crate::runtime::driver::scalars;
+    use crate::tools::submit::{driver_spec, publish_only, scale};
 
     fn build_spec(keys: &str) -> DriverSpec {
         let text = format!(
@@ -245,6 +246,46 @@ mod tests {
             assert_eq!(spec, build_previous());
             assert_eq!(warnings.len(), 3, "{warnings:?}");
         }
+    }
+
+    fn update(keys: &str, previous: &DriverSpec, settings: PreviousSettings) -> DriverSpec {
+        let mut spec = build_spec(keys);
+        merge(&mut spec, previous, &[], SubmitterDefaults::default(), settings).unwrap();
+        spec
+    }
+
+    #[test]
+    fn a_job_of_an_earlier_release_keeps_its_executors_until_its_settings_are_reset() {
+        let mut released = build_spec("");
+        sizing::make_fixed(&mut released);
+        assert_eq!((&released.resources, released.labels.len()), (&scalars(0.5, 128), 1));
+        assert!(!is_elastic(&released));
+
+        assert_eq!(update("", &released, PreviousSettings::Keep), released);
+        assert_eq!(update("", &released, PreviousSettings::Reset), build_spec(""));
+    }
+
+    #[test]
+    fn the_default_size_of_a_driver_follows_its_job_file() {
+        let elastic = build_spec("");
+        let mut scaled = elastic.clone();
+        scale(&mut scaled, 2).unwrap();
+        assert!(is_elastic(&elastic) && !is_elastic(&scaled));
+
+        let fixed = "executors.count = 3";
+        for previous in [elastic, scaled, build_spec(fixed)] {
+            for keys in ["", fixed] {
+                assert_eq!(update(keys, &previous, PreviousSettings::Keep), build_spec(keys), "{keys}");
+            }
+        }
+    }
+
+    #[test]
+    fn chosen_resources_are_kept_even_if_they_equal_the_fixed_default() {
+        let mut chosen = build_spec("");
+        chosen.resources = scalars(0.5, 128);
+        chosen.labels.retain(|label| label.key() != tepui_proto::driver_limits::KEY);
+        assert_eq!(update("", &chosen, PreviousSettings::Keep), chosen);
     }
 
     #[test]

@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tepui_proto::fencing;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, CommandInfo, TaskInfo, TaskState};
+use tepui_proto::{driver_limits, fencing};
 
 use super::policy;
 use crate::allocator::{Demand, DriverLaunchKind};
@@ -125,6 +125,9 @@ pub(super) fn operation(
         variables.push((fencing::SILENT_AGENT, agent));
     }
 
+    let reserved_mib = resources.scalar("mem").to_f64();
+    let limit_mib = driver_limits::find_mem_mib(&spec.labels).map(|mib| reserved_mib.max(mib as f64));
+
     let resources = resources.allocate(spec.role()).to_proto();
     let info = TaskInfo {
         name: Some(name.to_owned()),
@@ -133,6 +136,7 @@ pub(super) fn operation(
         resources,
         command: Some(with_variables(spec.command.clone().unwrap_or_default(), &variables)),
         container: spec.container.clone(),
+        limits: limit_mib.map(driver_limits::to_task_limits).unwrap_or_default(),
         labels: (!spec.labels.is_empty()).then(|| v1::Labels { labels: spec.labels.clone() }),
         ..TaskInfo::default()
     };

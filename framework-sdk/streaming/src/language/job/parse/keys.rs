@@ -111,8 +111,8 @@ const EXECUTOR_KEYS: KeyGroup = KeyGroup {
     reference: "executors",
     keys: &[
         Key::integer("count", 1, 1000)
-            .default("2")
-            .about("Number of executors, {min} to {max}, and at least `source.copies`"),
+            .default_note("[follows the load](../streaming/operations.md#scaling)")
+            .about("Fixed number of executors, {min} to {max}, and at least `source.copies`"),
         Key::number("cpus", 0.01, 1024.0).default("0.5").about("CPUs per executor, {min} to {max}"),
         Key::new("mem", ValueType::Mebibytes(16, 1 << 22))
             .default("128")

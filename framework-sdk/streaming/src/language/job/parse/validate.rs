@@ -41,8 +41,6 @@ const MAX_NARROW_COLUMNS: usize = 256;
 /// The output fields of such a batch.
 const WIDE_BATCH_FIELDS: usize = 500_000;
 pub(crate) const MAX_TABLES: usize = 16;
-/// Leaves room for a table that changes, with a million rows of 100 bytes.
-const TABLE_EXECUTOR_MIB: u64 = 512;
 pub(crate) const MAX_BATCH_RECORDS: u64 = 1_000_000;
 /// A batch with fewer records is hardly faster: its fixed cost dominates.
 const SMALL_BATCH_RECORDS: u64 = 100;
@@ -214,19 +212,8 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
     let (has_batch_interval, has_max_records, mut batch) =
         root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
     let has_changing_table = tables.iter().any(|table| table.feed.is_some());
-    let executors = root.section("executors", |s| Executors {
-        count: to_u32(s.integer("count")),
-        cpus: s.number("cpus"),
-        mem_mib: if has_changing_table && !s.has("mem") { TABLE_EXECUTOR_MIB } else { s.mebibytes("mem") },
-    });
-    if let Some(receiver) = source.receiver()
-        && u64::from(executors.count) < receiver.copies
-    {
-        root.report(
-            "executors.count",
-            format!("must be at least {}, the value of `source.copies`", receiver.copies),
-        );
-    }
+    let (executors, executor_settings) =
+        root.section("executors", |s| Executors::read(s, &source, has_changing_table));
 
     let (driver_max_mem_mib, max_array_bytes) =
         root.section("driver", |s| (s.mebibytes("max_mem"), s.bytes("max_array_bytes")));
@@ -264,6 +251,7 @@ fn read_job(mut root: Section<'_>, text: &str, rules: Rules) -> Job {
         default_max_records: (!has_max_records).then_some(batch.max_records),
         batch,
         executors,
+        executor_settings,
         driver_max_mem_mib,
         max_array_bytes,
         back_pressure,

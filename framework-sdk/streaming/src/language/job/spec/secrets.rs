@@ -146,7 +146,7 @@ mod tests {
         let variables = command.environment.unwrap().variables;
         let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
         let files = ["in", "out"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}"));
-        assert_eq!(names, ["TEPUI_JOB", "API_KEY", &files[0], &files[1]]);
+        assert_eq!(names, ["TEPUI_JOB", "TEPUI_ELASTIC", "API_KEY", &files[0], &files[1]]);
     }
 
     #[test]
@@ -174,7 +174,11 @@ mod tests {
         assert!(warns(&open) && !warns(&job));
 
         let variables = driver_spec(&job).unwrap().command.unwrap().environment.unwrap().variables;
-        let names: Vec<_> = variables.iter().skip(1).map(|variable| variable.name()).collect();
+        let names: Vec<_> = variables
+            .iter()
+            .filter(|variable| variable.secret.is_some())
+            .map(|variable| variable.name())
+            .collect();
         assert_eq!(names, ["t", "c", "k"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
     }
 
@@ -183,7 +187,11 @@ mod tests {
         let parse_headers = |keys: &str| parse(&format!("kind = 'webhook'\nurl = 'http://u@h'\n{keys}"));
         let job = parse_headers("header_secrets = { X-Key = 'key', X-Again = 'key' }").unwrap();
         let variables = driver_spec(&job).unwrap().command.unwrap().environment.unwrap().variables;
-        let names: Vec<_> = variables.iter().skip(1).map(|variable| variable.name()).collect();
+        let names: Vec<_> = variables
+            .iter()
+            .filter(|variable| variable.secret.is_some())
+            .map(|variable| variable.name())
+            .collect();
         assert_eq!(names, ["in", "key"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
 
         for (keys, expected) in [

@@ -189,6 +189,24 @@ fn the_gap_grows_with_the_commit_time_and_the_state_up_to_the_interval() {
 }
 
 #[test]
+fn the_gap_grows_while_batches_wait_for_a_cpu_and_shrinks_afterward() {
+    let zero = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, zero);
+    let mut start = zero;
+
+    for (cpu_wait, expected) in
+        [(ms(0), MIN_GAP), (ms(5), ms(5) * CPU_WAITS_PER_GAP), (ms(900), SECOND), (ms(0), MIN_GAP)]
+    {
+        let mut gap = Duration::ZERO;
+        for _ in 0..40 {
+            gap = measure_gap(&mut schedule, start, BatchCost { cpu_wait, ..BatchCost::default() });
+            start += gap;
+        }
+        assert!(gap.abs_diff(expected) < ms(1), "{cpu_wait:?}: {gap:?}");
+    }
+}
+
+#[test]
 fn steady_dead_letters_make_one_file_in_each_interval_after_a_burst() {
     let zero = Instant::now();
     let mut schedule = Schedule::new(SECOND, true, zero);

@@ -45,7 +45,7 @@ pub(super) struct Planner {
 }
 
 pub(super) struct ScanSummary {
-    has_backlog: bool,
+    pub(super) has_backlog: bool,
     stall_reason: Option<String>,
 }
 

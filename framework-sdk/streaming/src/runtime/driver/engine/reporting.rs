@@ -9,7 +9,7 @@ use super::{Engine, SlotExecutor, absences};
 use crate::connectors::source::SourceError;
 use crate::language::job::{Job, OnLate};
 use crate::runtime::commit::Proposal;
-use crate::runtime::driver::EngineError;
+use crate::runtime::driver::{EngineError, memory};
 use crate::runtime::receiver;
 use crate::storage::probe::Probe;
 use crate::storage::register::{RegisterStore, Sections};
@@ -87,11 +87,16 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.store_conditions().await
     }
 
-    /// Waits a short time for the last position to reach the consumer group, and reports it if it does not.
-    pub(super) async fn flush_exporter(&mut self) -> Result<(), EngineError> {
-        let Some(exporter) = self.enumerator.exporter() else { return Ok(()) };
-        let warning = exporter.flush().await;
-        self.set_warnings(warning);
+    /// Stores the conditions with which a run ends. It waits a short time for the last position to reach the consumer
+    /// group, and reports it if it does not.
+    pub(super) async fn store_last_conditions(&mut self) -> Result<(), EngineError> {
+        if let Some(exporter) = self.enumerator.exporter() {
+            let warning = exporter.flush().await;
+            self.set_warnings(warning);
+        }
+
+        // The state no longer grows, and no driver would be left to clear these.
+        memory::clear_problems(&self.conditions);
         self.store_conditions().await
     }
 

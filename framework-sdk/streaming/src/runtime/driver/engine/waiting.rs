@@ -10,6 +10,7 @@ use tracing::info;
 use super::{Engine, SlotExecutor, millis};
 use crate::connectors::source::Wakeup;
 use crate::language::job::OnBadRecord;
+use crate::runtime::batch::schedule::cpu_wait::CpuWaitClock;
 use crate::runtime::batch::schedule::spacing::BatchSpacing;
 use crate::runtime::batch::schedule::{BatchCost, LogSample, Schedule, TIMER_HORIZON};
 use crate::runtime::driver::EngineError;
@@ -29,6 +30,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let interval = self.setup.job.batch.interval;
         let mut schedule = Schedule::new(interval, self.setup.job.starts_on_arrival(), Instant::now());
         let mut spacing = BatchSpacing::new(&self.setup.job);
+        let follows_host_load = self.setup.options.follows_host_load && self.setup.job.starts_on_arrival();
+        let cpu_wait = if follows_host_load { CpuWaitClock::open() } else { CpuWaitClock::default() };
         let mut pauses = PauseMeter::new(self.count_failures());
 
         // Input has piled up during the restart, so the plan that follows the stored one is already overdue.
@@ -37,7 +40,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             let started = Instant::now();
             let last_batch = self.protocol.committed.batch;
             let last_records = self.protocol.totals.records;
-            self.take_turn(&mut schedule, started).await?;
+            self.take_turn(&mut schedule, &cpu_wait, started).await?;
             Box::pin(self.clean_source()).await?;
 
             let committed = &self.protocol.committed;
@@ -80,7 +83,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     }
 
     /// Runs the stored plan, or a new one if there is input.
-    async fn take_turn(&mut self, schedule: &mut Schedule, started: Instant) -> Result<(), EngineError> {
+    async fn take_turn(
+        &mut self,
+        schedule: &mut Schedule,
+        cpu_wait: &CpuWaitClock,
+        started: Instant,
+    ) -> Result<(), EngineError> {
+        let earlier_wait = cpu_wait.read();
         if self.protocol.plan.is_none() {
             Box::pin(self.plan_now(schedule.is_quiet(started))).await?;
         }
@@ -108,6 +117,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let stats = self.protocol.sections.status.stats.last();
         let cost = BatchCost {
             commit_time: Duration::from_millis(stats.map_or(0, |stats| stats.commit_ms)),
+            cpu_wait: cpu_wait.read().saturating_sub(earlier_wait),
             is_single_write,
             state_bytes: stats.and_then(|stats| stats.state_bytes).unwrap_or(0),
             has_dead_letters: self.protocol.totals.bad_records > bad_records

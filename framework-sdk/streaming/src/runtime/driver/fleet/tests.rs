@@ -414,3 +414,26 @@ fn a_launch_on_a_silent_agent_is_repeated_elsewhere_unless_it_may_be_downloading
         assert_eq!((fleet.missing(2_999), fleet.missing(3_000)), (0, missing));
     }
 }
+
+#[test]
+fn a_fleet_that_wants_no_executor_ends_a_stuck_one_and_forgets_unshared_agents() {
+    let mut fleet = Fleet::new("job", 1, 1).with_kind(ExecutorKind::Extra);
+    let task = fleet.launch(0, Some("a1".into()));
+    fleet.on_connected(0, [task.clone()]);
+    fleet.on_silent(&BTreeSet::from([task.clone()]), Some(1000));
+    fleet.on_unshared(0, "a2", SharedDir::Checkpoint);
+    assert_eq!(fleet.take_surplus(0), []);
+
+    fleet.resize(0);
+    assert_eq!(fleet.take_surplus(0), [(task, Some("a1".into()))]);
+
+    fleet.on_connected(EXCLUSION_MS, []);
+    assert_eq!(fleet.unshared_agents().len(), 0);
+}
+
+#[test]
+fn a_job_that_needs_no_executor_is_not_stopped_by_an_unshared_agent() {
+    let mut fleet = Fleet::new("job", 2, 0);
+    fleet.on_unshared(0, "a2", SharedDir::Checkpoint);
+    assert!(!fleet.has_no_usable_agent(SHARED_DIR_TIMEOUT_MS));
+}

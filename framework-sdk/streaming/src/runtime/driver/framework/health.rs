@@ -1,5 +1,6 @@
 //! Says why a job's executors are missing or cannot work.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::FrameworkScheduler;
@@ -9,7 +10,7 @@ use crate::runtime::driver::receivers::ReceiverAgents;
 use crate::storage::shared_dirs;
 
 /// How long executors may be unplaced before the shortage is reported.
-const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
+pub(super) const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of agents listed in a message about missing shared directories.
 const MAX_LISTED_AGENTS: usize = 3;
 
@@ -22,7 +23,8 @@ impl FrameworkScheduler {
             )));
         }
 
-        let unshared = self.fleet.unshared_agents();
+        let unshared: BTreeMap<_, _> =
+            self.fleet.unshared_agents().chain(self.extra.unshared_agents()).collect();
         let count = unshared.len();
         if count == 0 {
             let has_executors = !self.connected.executors().is_empty();
@@ -31,6 +33,7 @@ impl FrameworkScheduler {
         }
 
         let named: Vec<String> = unshared
+            .iter()
             .take(MAX_LISTED_AGENTS)
             .map(|(agent, dir)| format!("{} on agent {agent}", dir.describe(&self.job)))
             .collect();
@@ -39,7 +42,7 @@ impl FrameworkScheduler {
         } else {
             String::new()
         };
-        let remedy = self.fleet.unshared_agents().next().map_or("", |(_, dir)| dir.remedy());
+        let remedy = unshared.values().next().map_or("", |dir| dir.remedy());
         let text = format!(
             "executors did not find the driver's directories, which all agents must share: {}{more}; {remedy}",
             named.join(", ")
@@ -78,16 +81,20 @@ impl FrameworkScheduler {
         }
 
         let running = self.connected.executors().len();
-        let wanted = self.job.executors.count;
+        let wanted = self.fleet.configured();
         let unfit = self.fleet.describe_unfit(self.now_ms()).map(str::to_owned);
         if let Some(cause) = self.describe_unresponsive().or(unfit) {
             return Some(format!("{running} of {wanted} executors run: {cause}"));
         }
 
         let agent = if self.job.source.has_receivers() { "no other agent" } else { "no agent" };
-        Some(format!(
-            "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
-        ))
+        let (cpus, mem_mib) = self.job.find_standing_reservation();
+        let size = if cpus < self.job.executors.cpus {
+            format!("{cpus} CPUs and {mem_mib} MiB")
+        } else {
+            "`executors.cpus` and `executors.mem`".to_owned()
+        };
+        Some(format!("{running} of {wanted} executors run: {agent} offers {size}"))
     }
 
     /// Names the hosts on which executors have stopped working. More resources would not bring those back.

@@ -7,12 +7,12 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tepui_tls::MaybeTls;
-use tokio::io::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
+use tracing::{debug, info};
 
-use super::{ConnectedExecutors, ConnectionId, PoolEvent};
+use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
 use crate::runtime::wire::{FromExecutor, IDLE_TIMEOUT, PING_INTERVAL, ToExecutor, read_frame, write_frame};
 
 const PINGS_PER_SUSPICION_TIMEOUT: u32 = 5;
@@ -58,40 +58,49 @@ impl PingSchedule {
     }
 }
 
-pub(super) struct Connection {
-    id: ConnectionId,
-    stream: MaybeTls,
-    frames: mpsc::Receiver<ToExecutor>,
-    events: mpsc::Sender<PoolEvent>,
-    connected: ConnectedExecutors,
+/// An executor that has completed the handshake.
+pub(super) struct AdmittedExecutor<S> {
+    pub(super) executor: String,
+    pub(super) capacity: u32,
+    pub(super) stream: S,
 }
 
-impl Connection {
-    pub(super) fn new(
+impl<S: AsyncRead + AsyncWrite> AdmittedExecutor<S> {
+    /// Keeps the executor in the pool until its connection ends.
+    pub(super) async fn serve(
+        self,
         id: ConnectionId,
-        stream: MaybeTls,
-        frames: mpsc::Receiver<ToExecutor>,
-        events: mpsc::Sender<PoolEvent>,
         connected: ConnectedExecutors,
-    ) -> Self {
-        Self { id, stream, frames, events, connected }
-    }
+        events: mpsc::Sender<PoolEvent>,
+    ) {
+        let Self { executor, capacity, stream } = self;
+        let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
+        connected.join(id, &executor, outbox.clone());
 
-    /// Runs until the connection ends, and returns the reason.
-    pub(super) async fn run(self) -> String {
-        let (reader, writer) = tokio::io::split(self.stream);
-        let missed_pings = MissedPings::default();
-        // Reading and writing are separate futures, so that a send never cancels a partly read frame.
-        tokio::select! {
-            reason = receive(self.id, reader, self.events, &missed_pings, &self.connected) => reason,
-            reason = send(self.id, writer, self.frames, &missed_pings, &self.connected) => reason,
+        let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
+        let reason = if events.send(joined).await.is_ok() {
+            let (reader, writer) = tokio::io::split(stream);
+            let missed_pings = MissedPings::default();
+            // Reading and writing are separate futures, so that a send never cancels a partly read frame.
+            tokio::select! {
+                reason = receive(id, reader, events.clone(), &missed_pings, &connected) => reason,
+                reason = send(id, writer, frames, &missed_pings, &connected) => reason,
+            }
+        } else {
+            "the driver is shutting down".to_owned()
+        };
+
+        connected.leave(id);
+        info!(executor, reason, "executor disconnected");
+        if events.send(PoolEvent::Left { connection: id }).await.is_err() {
+            debug!(executor, "the engine has stopped; dropping the disconnect event");
         }
     }
 }
 
 async fn receive(
     id: ConnectionId,
-    mut reader: ReadHalf<MaybeTls>,
+    mut reader: impl AsyncRead + Unpin,
     events: mpsc::Sender<PoolEvent>,
     missed_pings: &MissedPings,
     connected: &ConnectedExecutors,
@@ -155,7 +164,7 @@ async fn receive(
 
 async fn send(
     id: ConnectionId,
-    mut writer: WriteHalf<MaybeTls>,
+    mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::Receiver<ToExecutor>,
     missed_pings: &MissedPings,
     connected: &ConnectedExecutors,

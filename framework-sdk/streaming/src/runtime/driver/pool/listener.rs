@@ -10,10 +10,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::connection::Connection;
-use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
+use super::connection::AdmittedExecutor;
+use super::{ConnectedExecutors, ConnectionId, PoolEvent};
 use crate::language::job::Job;
 use crate::runtime::environment;
 use crate::runtime::wire::auth;
@@ -66,13 +66,6 @@ impl Admission {
     }
 }
 
-/// An executor that has completed the handshake.
-struct AdmittedExecutor {
-    executor: String,
-    capacity: u32,
-    stream: MaybeTls,
-}
-
 /// Accepts executors for as long as it is polled.
 pub(crate) struct Listener {
     listener: TcpListener,
@@ -114,11 +107,11 @@ impl Listener {
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 },
-                Some(ended) = handshakes.join_next() => if let Ok(Some((admitted, peer))) = ended {
+                Some(ended) = handshakes.join_next() => if let Ok(Some(admitted)) = ended {
                     next += 1;
                     let connected = self.connected.clone();
                     let events = self.events.clone();
-                    connections.spawn(serve(ConnectionId(next), admitted, peer, connected, events));
+                    connections.spawn(admitted.serve(ConnectionId(next), connected, events));
                 },
                 Some(ended) = connections.join_next() => {
                     if let Err(error) = ended {
@@ -134,42 +127,23 @@ async fn admit(
     stream: TcpStream,
     peer: SocketAddr,
     admission: Admission,
-) -> Option<(AdmittedExecutor, SocketAddr)> {
+) -> Option<AdmittedExecutor<MaybeTls>> {
     match timeout(HANDSHAKE_TIMEOUT, handshake(stream, &admission)).await {
-        Ok(Ok(admitted)) => return Some((admitted, peer)),
+        Ok(Ok(admitted)) => {
+            let AdmittedExecutor { executor, capacity, stream } = &admitted;
+            info!(executor, capacity, %peer, tls = stream.is_tls(), "executor connected");
+            return Some(admitted);
+        }
         Ok(Err(error)) => info!(%peer, reason = error.to_string(), "executor rejected"),
         Err(_) => info!(%peer, "executor rejected: handshake timed out"),
     }
     None
 }
 
-async fn serve(
-    id: ConnectionId,
-    admitted: AdmittedExecutor,
-    peer: SocketAddr,
-    connected: ConnectedExecutors,
-    events: mpsc::Sender<PoolEvent>,
-) {
-    let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
-    let AdmittedExecutor { executor, capacity, stream } = admitted;
-    info!(executor, capacity, %peer, tls = stream.is_tls(), "executor connected");
-    connected.join(id, &executor, outbox.clone());
-
-    let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
-    let reason = if events.send(joined).await.is_ok() {
-        Connection::new(id, stream, frames, events.clone(), connected.clone()).run().await
-    } else {
-        "the driver is shutting down".to_owned()
-    };
-
-    connected.leave(id);
-    info!(executor, reason, "executor disconnected");
-    if events.send(PoolEvent::Left { connection: id }).await.is_err() {
-        debug!(executor, "the engine has stopped; dropping the disconnect event");
-    }
-}
-
-async fn handshake(stream: TcpStream, admission: &Admission) -> Result<AdmittedExecutor, HandshakeError> {
+async fn handshake(
+    stream: TcpStream,
+    admission: &Admission,
+) -> Result<AdmittedExecutor<MaybeTls>, HandshakeError> {
     drop(stream.set_nodelay(true));
     let (mut stream, connection) = admission.tls.accept(stream).await.map_err(HandshakeError::Tls)?;
     // Otherwise a relay could pass off the handshake of a plain executor as encrypted.

@@ -3,13 +3,17 @@
 //! ```text
 //! listener.rs    accepts and authenticates executors
 //! connection.rs  one executor's frames, pings and idle timeout
+//! driver_worker.rs  runs slots in the driver while there is no executor
+//! load.rs        how busy the pool is, for scaling
 //! dispatch/      slot scheduling and retries (pure)
 //! slots.rs       the engine's `SlotExecutor` implementation on top of these
 //! ```
 
 mod connection;
 mod dispatch;
+mod driver_worker;
 mod listener;
+mod load;
 mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,14 +25,18 @@ use bytes::Bytes;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
+use self::load::LoadMeter;
 use super::fleet::SlotActivity;
 use super::observer::Peer;
 use crate::runtime::batch::{SlotFailure, SlotResult};
-use crate::runtime::wire::ToExecutor;
+use crate::runtime::wire::{ExecutorKind, ToExecutor};
 use crate::storage::backends::cluster::StoreDelay;
 
+pub(crate) use driver_worker::run_driver_worker;
 pub(crate) use listener::{Admission, Listener};
+pub(crate) use load::SlotLoad;
 pub(crate) use slots::PoolSlots;
 
 /// Capacity of the queue of frames to one executor.
@@ -72,6 +80,9 @@ pub(crate) struct ConnectedExecutors {
     changes: watch::Sender<u64>,
     health: watch::Sender<PoolHealth>,
     is_batch_late: Arc<AtomicBool>,
+    load: Arc<Mutex<LoadMeter>>,
+    /// Canceled once the driver may run slots itself.
+    may_use_driver: CancellationToken,
     /// How often an executor has disconnected or fallen silent.
     losses: Arc<AtomicU64>,
     /// Notified when an executor misses its first ping.
@@ -118,6 +129,8 @@ impl Default for ConnectedExecutors {
             changes: watch::Sender::new(0),
             health: watch::Sender::new(Ok(None)),
             is_batch_late: Arc::default(),
+            load: Arc::default(),
+            may_use_driver: CancellationToken::new(),
             losses: Arc::default(),
             first_missed_ping: Arc::default(),
             hold: watch::Sender::new(None),
@@ -130,13 +143,37 @@ impl Default for ConnectedExecutors {
 }
 
 impl ConnectedExecutors {
-    /// Returns the task IDs of the connected executors.
+    /// Returns the task IDs of the connected standing executors.
     pub(crate) fn executors(&self) -> Vec<String> {
+        self.list_executors(ExecutorKind::Standing)
+    }
+
+    pub(crate) fn list_executors(&self, kind: ExecutorKind) -> Vec<String> {
         let mut executors: Vec<String> =
             lock(&self.members).values().map(|member| member.executor.clone()).collect();
+        executors.retain(|executor| ExecutorKind::of(executor) == kind);
         executors.sort();
         executors.dedup();
         executors
+    }
+
+    /// Lets the driver run slots whenever no executor responds.
+    pub(crate) fn allow_driver_worker(&self) {
+        self.may_use_driver.cancel();
+    }
+
+    pub(crate) fn read_load(&self) -> SlotLoad {
+        lock(&self.load).read(Instant::now())
+    }
+
+    fn set_busy(&self, is_busy: bool) {
+        lock(&self.load).set_busy(is_busy, Instant::now());
+    }
+
+    /// Wakes the framework scheduler, which may add executors for this very batch.
+    fn report_backlog(&self) {
+        lock(&self.load).add_backlog();
+        self.changes.send_modify(|count| *count += 1);
     }
 
     /// Returns the task IDs of the executors that are connected, but silent or stuck on every connection.
@@ -226,6 +263,10 @@ impl ConnectedExecutors {
         lock(&self.members).get(&connection).is_some_and(|member| member.is_silent)
     }
 
+    fn is_unresponsive(&self, connection: ConnectionId) -> bool {
+        lock(&self.members).get(&connection).is_some_and(Member::is_unresponsive)
+    }
+
     fn set_silent(&self, connection: ConnectionId, is_silent: bool) {
         if let Some(member) =
             lock(&self.members).get_mut(&connection).filter(|member| member.is_silent != is_silent)
@@ -238,7 +279,8 @@ impl ConnectedExecutors {
         }
     }
 
-    /// Returns a receiver that is notified when an executor connects, disconnects, falls silent or responds again.
+    /// Returns a receiver that is notified when an executor connects, disconnects, falls silent or responds again, and
+    /// when a batch has a backlog.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

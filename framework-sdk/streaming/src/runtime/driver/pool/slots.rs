@@ -16,7 +16,7 @@ use crate::language::job::RestartPolicy;
 use crate::operators::Duplicates;
 use crate::runtime::batch::{SlotFailure, SlotResult};
 use crate::runtime::driver::{BatchWork, EarlyResults, Point, Probe, SlotExecutor};
-use crate::runtime::wire::{Payload, ToExecutor};
+use crate::runtime::wire::{ExecutorKind, Payload, ToExecutor};
 use crate::storage::backends::cluster::StoreDelay;
 use crate::storage::conditions::{Conditions, StallReason};
 use crate::storage::liveness::TOLERATED_WAIT;
@@ -110,6 +110,16 @@ impl<P: Probe> PoolSlots<P> {
             }
         }
 
+        // The driver's time and memory are for its state, so it runs slots only if no executor can.
+        let is_driver = |id: &ConnectionId| {
+            self.executors
+                .get(id)
+                .is_some_and(|executor| ExecutorKind::of(&executor.name) == ExecutorKind::Driver)
+        };
+        if capacity.keys().any(|id| !is_driver(id) && !self.connected.is_unresponsive(*id)) {
+            capacity.retain(|id, _| !is_driver(id));
+        }
+
         // What holds up one slot of an executor would hold up the next, so it only helps with a batch that is late.
         if batch_age < TOLERATED_WAIT && capacity.keys().any(|id| !self.connected.is_behind(*id)) {
             capacity.retain(|id, _| !self.connected.is_behind(*id));
@@ -129,7 +139,8 @@ impl<P: Probe> PoolSlots<P> {
     }
 
     /// Reports whether the batch is late, given when it last advanced. Only the wait for a connected executor counts.
-    fn report_lateness(&self, scheduler: &SlotScheduler, advanced_at: &mut Instant) {
+    /// Also reports whether more executors could shorten the batch, which they can if it `is_divided` or late.
+    fn report_pace(&self, scheduler: &SlotScheduler, advanced_at: &mut Instant, is_divided: bool) {
         let is_held = self.connected.hold.borrow().is_some();
         if is_held || self.executors.is_empty() || self.connected.store_delay().is_some() {
             *advanced_at = Instant::now();
@@ -139,6 +150,9 @@ impl<P: Probe> PoolSlots<P> {
         let is_late = waited >= MIN_LATE_DELAY
             && waited >= Duration::from_millis(scheduler.find_slot_limit_ms(self.last_straggler_ms));
         self.connected.is_batch_late.store(is_late, Ordering::Relaxed);
+
+        let is_running = self.executors.values().any(|executor| !executor.running.is_empty());
+        self.connected.set_busy(is_late || (is_divided && is_running));
     }
 
     /// Removes an executor and reassigns its slots. Idempotent.
@@ -284,6 +298,11 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         work: BatchWork,
         conditions: &Conditions,
     ) -> Result<Vec<SlotResult>, SlotFailure> {
+        let is_divided = work.tasks.len() > 1 || work.has_backlog;
+        if work.has_backlog {
+            self.connected.report_backlog();
+        }
+
         let mut scheduler = SlotScheduler::new(work.tasks, self.slot_timeout_ms, self.policy);
         scheduler.expect_pace(self.last_straggler_ms);
         let mut ticks = interval(CHECK_INTERVAL);
@@ -319,9 +338,10 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 work.early_results.report(result);
                 reported += 1;
             }
-            self.report_lateness(&scheduler, &mut advanced_at);
+            self.report_pace(&scheduler, &mut advanced_at, is_divided);
             conditions.set_stall(StallReason::Registry, scheduler.find_stall());
             if let Some(results) = scheduler.take_results() {
+                self.connected.set_busy(false);
                 self.connected.end_batch(start.elapsed());
                 self.last_straggler_ms = scheduler.straggler_ms().unwrap_or(self.last_straggler_ms);
                 conditions.set_stall(StallReason::Executors, None);
@@ -376,8 +396,8 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
     }
 
     fn count_responsive(&self) -> Option<u64> {
-        let connected = self.connected.executors().len();
-        Some(connected.saturating_sub(self.connected.silent_executors().len()) as u64)
+        let silent = self.connected.silent_executors();
+        Some(self.connected.executors().iter().filter(|executor| !silent.contains(*executor)).count() as u64)
     }
 
     fn warning(&self) -> Option<String> {
@@ -421,8 +441,12 @@ mod tests {
 
         let mut slots = PoolSlots::new(inbox, Duration::from_secs(30), policy, NoFaults, connected.clone());
         let conditions = Conditions::default();
-        let work =
-            BatchWork { batch: 1, tasks: vec![SlotTask::default()], early_results: EarlyResults::default() };
+        let work = BatchWork {
+            batch: 1,
+            has_backlog: false,
+            tasks: vec![SlotTask::default()],
+            early_results: EarlyResults::default(),
+        };
         let mut batch = Box::pin(slots.run(work, &conditions));
         let mut observe_after = async |duration| {
             timeout(duration, &mut batch).await.unwrap_err();

@@ -26,7 +26,7 @@ use crate::tools::local::published_files;
 
 /// The key of a record is the square of its number modulo 311, so only this many first records have new keys.
 const KEPT: i64 = 156;
-const AGGREGATE: &str = "aggregate.values = [{ function = 'count', as = 'n' }, \
+pub(super) const AGGREGATE: &str = "aggregate.values = [{ function = 'count', as = 'n' }, \
     { function = 'sum', column = 'seq', as = 'sum' }, { function = 'last', column = 'seq', as = 'last' }]";
 
 /// What a scripted executor does with a task.
@@ -41,7 +41,7 @@ enum Behavior {
     LostWithOtherKeys,
 }
 
-fn new_fixture(rest: &str) -> Fixture {
+pub(super) fn new_fixture(rest: &str) -> Fixture {
     let fixture = Fixture::new();
     let text = format!(
         "name = 'net'\nslots = 4\ncheckpoint.path = 'state'\nsink = {{ kind = 'files', path = 'out' }}\n\
@@ -53,7 +53,7 @@ fn new_fixture(rest: &str) -> Fixture {
     Fixture { job, ..fixture }
 }
 
-fn assert_deduplicated(fixture: &Fixture, register: &Register) {
+pub(super) fn assert_deduplicated(fixture: &Fixture, register: &Register) {
     let mut rows = Vec::new();
     for file in published_files(&fixture.job.sink.path).unwrap() {
         rows.extend(fs::read_to_string(file).unwrap().lines().skip(1).map(str::to_owned));

@@ -76,7 +76,10 @@ fn the_driver_has_room_for_tables_at_their_limit() {
     ] {
         let top = format!("operators = [{{ join = 't', missing = 'drop' }}]\n{top}");
         let job = parse_job(&top, &format!("{KAFKA}key = 'id'")).unwrap();
-        assert_eq!(initial_mem_mib(&driver_spec(&job).unwrap()), driver_mib);
+        assert!(crate::runtime::driver::memory::limit_mib(&driver_spec(&job).unwrap()) >= driver_mib);
+
+        let fixed = job.with_executor_count(2).unwrap();
+        assert_eq!(initial_mem_mib(&driver_spec(&fixed).unwrap()), driver_mib);
         assert_eq!(find_memory_limit(&job) >> 20, limit_mib);
     }
 }
