@@ -12,10 +12,13 @@ use crate::runtime_dir::records::ExceededLimitRecord;
 use crate::runtime_dir::spec::MemoryCgroup;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval grows to this while a command stays far below its request, as the many processes of quiet streams do.
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
 
 pub(super) struct CacheSampler<'a> {
     cgroup: &'a MemoryCgroup,
     sample_at: Option<Instant>,
+    interval: Duration,
     peak_cache_bytes: u64,
     peak_unreclaimable_bytes: u64,
 }
@@ -25,6 +28,7 @@ impl<'a> CacheSampler<'a> {
         Self {
             cgroup,
             sample_at: Some(now + SAMPLE_INTERVAL),
+            interval: SAMPLE_INTERVAL,
             peak_cache_bytes: 0,
             peak_unreclaimable_bytes: 0,
         }
@@ -52,11 +56,15 @@ impl<'a> CacheSampler<'a> {
             ["total_active_file", "total_inactive_file"]
         };
         let stat = fs::read_to_string(dir.join("memory.stat")).unwrap_or_default();
-        let cache_bytes = cache_keys.into_iter().filter_map(|key| find_number(&stat, key)).sum();
+        let cache_bytes: u64 = cache_keys.into_iter().filter_map(|key| find_number(&stat, key)).sum();
+        let unreclaimable_bytes = sum_unreclaimable(&stat);
 
         self.peak_cache_bytes = self.peak_cache_bytes.max(cache_bytes);
-        self.peak_unreclaimable_bytes = self.peak_unreclaimable_bytes.max(sum_unreclaimable(&stat));
-        self.sample_at = Some(now + SAMPLE_INTERVAL);
+        self.peak_unreclaimable_bytes = self.peak_unreclaimable_bytes.max(unreclaimable_bytes);
+
+        let is_small = cache_bytes + unreclaimable_bytes < self.cgroup.request_bytes.unwrap_or(0) / 4;
+        self.interval = if is_small { (2 * self.interval).min(MAX_SAMPLE_INTERVAL) } else { SAMPLE_INTERVAL };
+        self.sample_at = Some(now + self.interval);
     }
 
     /// Takes the cache out of the usage of a command that the kernel has killed for its host's memory.
@@ -76,6 +84,23 @@ mod tests {
 
     use super::*;
     use crate::runtime_dir::records::HostResource;
+
+    #[test]
+    fn a_command_far_below_its_request_is_sampled_less_often() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("memory.max"), "4000\n").unwrap();
+        let cgroup =
+            MemoryCgroup { dir: dir.path().display().to_string(), unified: true, request_bytes: Some(1000) };
+        let mut sampler = CacheSampler::new(&cgroup, Instant::now());
+
+        let seconds = [100, 100, 100, 100, 500].map(|cached| {
+            fs::write(dir.path().join("memory.stat"), format!("active_file {cached}\n")).unwrap();
+            let now = sampler.next_poll_at().unwrap();
+            sampler.poll(now);
+            (sampler.next_poll_at().unwrap() - now).as_secs()
+        });
+        assert_eq!(seconds, [2, 4, 8, 8, 1]);
+    }
 
     #[test]
     fn a_cache_that_the_kernel_has_dropped_does_not_count_against_the_request() {

@@ -43,6 +43,9 @@ const STEADY_QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 400.0;
+/// Slow masters have a smaller budget, with this many writes in flight on average. Concurrent writes share an fsync, and
+/// a lower number would take a busy host for a full log, and push every gap to the interval.
+const WRITES_IN_FLIGHT: f64 = 4.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a job whose input is so sparse that its gap hardly matters.
 const SPARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -267,8 +270,7 @@ impl AdaptivePace {
         let entries = index.saturating_sub(index_before);
         let rate = entries as f64 / (sample.at - before.at).max(MIN_GAP).as_secs_f64();
 
-        // Slow or loaded masters have a smaller budget: on average, at most one write is in flight.
-        let entry_seconds = self.commit_time.as_secs_f64().max(1.0 / LOG_BUDGET);
+        let entry_seconds = (self.commit_time.as_secs_f64() / WRITES_IN_FLIGHT).max(1.0 / LOG_BUDGET);
         let seconds = MIN_GAP.as_secs_f64() + self.shared_gap.as_secs_f64() * rate * entry_seconds;
         self.shared_gap = Duration::from_secs_f64(seconds.min(self.max_gap.as_secs_f64()));
     }

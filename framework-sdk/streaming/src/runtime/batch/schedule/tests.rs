@@ -289,8 +289,8 @@ fn busy_jobs_share_the_budget_of_the_log_equally() {
 
 #[test]
 fn slow_commits_shrink_the_budget_of_the_log() {
-    // Each job adds the time of two commits of ten jobs to the shortest gap.
-    let (gaps, rate) = share_log(10, 0, ms(20));
+    // Each job adds the time of two commits of ten jobs, four at a time, to the shortest gap.
+    let (gaps, rate) = share_log(10, 0, ms(80));
     assert!(gaps.iter().all(|gap| gap.abs_diff(ms(410)) <= ms(82)), "{gaps:?}");
     assert!(rate.abs_diff(48) <= 5, "{rate} entries a second");
 }

@@ -30,6 +30,10 @@ const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_OVERHEAD_MIB: u64 = 32;
 /// The driver asks for more once it uses this much of its limit.
 const GROWTH_PERCENT: u64 = 80;
+/// It then asks for this multiple of its limit.
+const GROWTH_FACTOR: u64 = 2;
+/// The same for a finite job, which soon returns what it does not need. Each relaunch loads the whole state.
+const FINITE_GROWTH_FACTOR: u64 = 4;
 /// The status warns once it uses this much of its ceiling.
 const WARNING_PERCENT: u64 = 60;
 /// A burstable driver reserves what it has used for this long. The buffers of a burst are freed sooner.
@@ -54,10 +58,10 @@ enum Growth {
 
 impl Allowance {
     /// Decides for a driver that has used more than its reservation for `excess_time`.
-    fn plan_growth(self, used_mib: u64, excess_time: Duration) -> Option<Growth> {
+    fn plan_growth(self, used_mib: u64, excess_time: Duration, factor: u64) -> Option<Growth> {
         let is_near_limit = 100 * used_mib >= GROWTH_PERCENT * (self.limit + COMMAND_OVERHEAD_MIB);
         if is_near_limit && self.limit < self.ceiling {
-            let wanted = (2 * self.limit).min(self.ceiling);
+            let wanted = (factor * self.limit).min(self.ceiling);
             return Some(Growth::Limit { min: (self.limit + self.limit / 4).min(wanted), wanted });
         }
 
@@ -122,7 +126,8 @@ impl MemoryMonitor<'_> {
         }
 
         let excess_time = self.excess_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let growth = allowance.plan_growth(used_mib, excess_time);
+        let factor = if self.job.source.finite { FINITE_GROWTH_FACTOR } else { GROWTH_FACTOR };
+        let growth = allowance.plan_growth(used_mib, excess_time, factor);
         let (min_mib, wanted_mib) = match growth {
             Some(Growth::Limit { min, wanted }) => (min, wanted),
             Some(Growth::Reservation(wanted)) => (wanted, wanted),
@@ -227,7 +232,7 @@ mod tests {
             (grown, 2500, 0, Some(Growth::Limit { min: 3840, wanted: 4096 })),
             (largest, 4100, 600, None),
         ] {
-            let growth = allowance.plan_growth(used_mib, Duration::from_secs(excess_seconds));
+            let growth = allowance.plan_growth(used_mib, Duration::from_secs(excess_seconds), GROWTH_FACTOR);
             assert_eq!(growth, expected, "{used_mib} MiB of {allowance:?}");
         }
     }
