@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Number of recent decisions that a stream's register keeps.
+/// Key of the register that holds the [`StreamScaling`]. The job's own register changes only between batches.
+pub const SCALING_KEY: &str = "scaling";
+/// Number of recent decisions that it keeps.
 const MAX_DECISIONS: usize = 10;
 
 /// The executors of a stream. It is empty if their number is fixed.

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::legacy_text;
 use crate::redact::redact_text;
-use crate::stream_scaling::StreamScaling;
 use crate::tepui::operator::DriverState;
 use crate::text::{escape_control, truncate};
 
@@ -176,9 +175,6 @@ pub struct StreamStatus {
     /// How long recoveries have paused the job.
     #[serde(skip_serializing_if = "StreamPauses::is_empty")]
     pub pauses: StreamPauses,
-    /// How the job's executors have followed its load.
-    #[serde(skip_serializing_if = "StreamScaling::is_empty")]
-    pub scaling: StreamScaling,
     /// Recent batches, oldest first.
     #[serde(rename = "stats")]
     pub batches: Vec<BatchStatus>,

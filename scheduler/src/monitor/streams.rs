@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tepui_proto::stream_scaling::{SCALING_KEY, StreamScaling};
 use tepui_proto::stream_status::{
     DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallCause, StallNote, StreamDetails, StreamProblem,
     StreamStatus, WAITING_KEY,
@@ -186,6 +187,7 @@ pub(super) fn render_detail(
     let name = driver.name();
     let status: StreamStatus = read(registry, name, REGISTER_KEY);
     let details = read_details(registry, name);
+    let scaling: StreamScaling = read(registry, name, SCALING_KEY);
 
     let mut notes: Vec<_> = status.notes.iter().map(|note| abridge(note)).collect();
     if !sees_records && !details.samples.is_empty() {
@@ -198,11 +200,7 @@ pub(super) fn render_detail(
         row,
         generation: driver.generation,
         framework_id: driver.framework_id.clone(),
-        executors: if status.scaling.is_empty() {
-            details.executors
-        } else {
-            Some(status.scaling.executors.into())
-        },
+        executors: if scaling.is_empty() { details.executors } else { Some(scaling.executors.into()) },
         guarantee: status.guarantee.clone(),
         watermark_ms: status.committed.watermark_ms,
         state_bytes: status.state_bytes(),
@@ -216,7 +214,7 @@ pub(super) fn render_detail(
         chain,
         tables: list_tables(registry, name),
         pauses: status.pauses,
-        scaling: status.scaling,
+        scaling,
     }
 }
 

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tepui_proto::redact::{REDACTED, Redact, is_sensitive_name};
 use tepui_proto::registers::SHARED_KEY_PREFIX;
+use tepui_proto::stream_scaling::SCALING_KEY;
 use tepui_proto::stream_status::{
     HISTORY_KEY, JOB_VARIABLE, LAGS_KEY, ONCE_CAUGHT_UP, PUBLISH_ONLY_VARIABLE, REGISTER_KEY, WAITING_KEY,
 };
@@ -24,7 +25,7 @@ pub(crate) fn list_displayed(registry: &Registry) -> impl Iterator<Item = Regist
 
 /// Returns whether the dashboard or a status command shows this register.
 pub(crate) fn is_status(key: &str) -> bool {
-    [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY, "receivers", "flink.job"].contains(&key)
+    [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY, SCALING_KEY, "receivers", "flink.job"].contains(&key)
         || key == tepui_proto::failure::REGISTER_KEY
         || key == tepui_proto::flink_health::REGISTER_KEY
         || (key.starts_with("flink.run.") && key.ends_with(".checkpoints"))

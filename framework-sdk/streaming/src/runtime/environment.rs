@@ -59,6 +59,8 @@ pub(crate) const WATERMARK_RESET: &str = "TEPUI_WATERMARK_RESET";
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
 /// have started before the cluster was secured.
 const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
+/// Set for an executor of an elastic job that has no receiver. It does not wait long for a driver.
+pub(crate) const DISPOSABLE: &str = "TEPUI_DISPOSABLE";
 /// The fault domain of an executor's agent, if it has one.
 pub(crate) const ZONE: &str = "TEPUI_STREAM_ZONE";
 /// If set, the agent provides [`WAL_DIR`].

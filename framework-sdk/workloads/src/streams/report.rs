@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tepui_proto::restarts;
+use tepui_proto::stream_scaling::SCALING_KEY;
 use tepui_proto::stream_status::{
     AwaitedTarget, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY,
 };
@@ -89,6 +90,14 @@ fn warn_if_unreadable<T: Default>(result: Result<T>, warning: &mut Option<String
 /// Returns the report of a stream with at least this many recent batches, if it has them.
 pub async fn fetch_with_batches(client: &Client, driver: &Driver, batches: usize) -> Result<StreamReport> {
     let mut stream = fetch_stream(client, driver).await?;
+
+    // Masters before 0.5.0 show this register only to those who may read all of them.
+    let scaling = match read_register(client, &stream.name, SCALING_KEY).await {
+        Err(error) if error.kind == ErrorKind::Rejected(403) => Ok(Default::default()),
+        scaling => scaling,
+    };
+    stream.summary.scaling = warn_if_unreadable(scaling, &mut stream.summary.warning)?;
+
     if batches > stream.summary.batches.len() {
         // Jobs run by other builds, and newly started jobs, have no history.
         let warning = &mut stream.summary.warning;

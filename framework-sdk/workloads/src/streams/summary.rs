@@ -51,6 +51,7 @@ pub struct StreamSummary {
     /// How far the watermark lags behind the wall clock.
     pub watermark_lag_ms: Option<u64>,
     pub pauses: StreamPauses,
+    /// Only the report of a single stream has it.
     #[serde(skip_serializing_if = "StreamScaling::is_empty")]
     pub scaling: StreamScaling,
     pub batches: Vec<BatchSummary>,
@@ -208,7 +209,7 @@ impl StreamSummary {
             backlog: Backlog { records: status.backlog_records(), bytes: status.backlog_bytes },
             watermark_lag_ms: watermark_ms.map(|at| now_ms.saturating_sub(at)),
             pauses: status.pauses.clone(),
-            scaling: status.scaling.clone(),
+            scaling: StreamScaling::default(),
             batches,
         }
     }

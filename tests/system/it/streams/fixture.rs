@@ -9,6 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tepui::cluster::{Options, find_processes};
+use tepui_proto::stream_scaling::{SCALING_KEY, StreamScaling};
 use tepui_proto::stream_status::StreamStatus;
 use tepui_proto::tepui::operator::{Driver, DriverSpec};
 use tepui_sdk::environment::DRIVER_NAME;
@@ -133,6 +134,14 @@ impl SubmittedJob {
         condition: impl Fn(&StreamStatus) -> bool,
     ) -> anyhow::Result<StreamStatus> {
         self.eventually(what, async || self.read(REGISTER_KEY).await.filter(&condition)).await
+    }
+
+    pub(crate) async fn wait_for_scaling(
+        &self,
+        what: &str,
+        condition: impl Fn(&StreamScaling) -> bool,
+    ) -> anyhow::Result<StreamScaling> {
+        self.eventually(what, async || self.read(SCALING_KEY).await.filter(&condition)).await
     }
 
     pub(crate) async fn register(&self) -> anyhow::Result<Register> {

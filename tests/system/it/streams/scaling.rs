@@ -6,7 +6,7 @@ use nix::sys::signal::Signal::SIGKILL;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tepui_proto::resources::Resources;
-use tepui_proto::stream_scaling::ScalingReason;
+use tepui_proto::stream_scaling::{ScalingReason, StreamScaling};
 use tepui_sdk::v1;
 use tepui_streaming::Job;
 use tepui_streaming::local::published_files;
@@ -93,25 +93,46 @@ async fn a_quiet_stream_gives_its_executors_back_and_regains_them_within_its_quo
     add_file(dir.path(), 0..10)?;
     recount(&stream, 10).await?;
     wait_for_executors(&test, &stream, 0).await?;
+    stream.wait_for_scaling("no executors", |scaling| scaling.executors == 0).await?;
     assert!(stream.status(&[]).await?.contains("the driver runs the batches itself"));
 
     add_file(dir.path(), 10..RECORDS)?;
-    let status =
-        stream.wait_for_status("executors without room", |status| status.scaling.unplaced == 2).await?;
+    let scaling = stream.wait_for_scaling("executors without room", |scaling| scaling.unplaced == 2).await?;
     assert_eq!(sum_cpus(&wait_for_executors(&test, &stream, 2).await?), 1.0);
     recount(&stream, RECORDS).await?;
 
-    let decisions =
-        Vec::from_iter(status.scaling.recent.iter().map(|decision| (decision.to, decision.reason)));
+    let decisions = Vec::from_iter(scaling.recent.iter().map(|decision| (decision.to, decision.reason)));
     assert_eq!(
         decisions,
         [(2, ScalingReason::Start), (0, ScalingReason::Quiet), (4, ScalingReason::Backlog)]
     );
-    assert!(status.pauses.is_empty(), "{:?}", status.pauses);
+    let pauses = stream.wait_for_status("a status", |_| true).await?.pauses;
+    assert!(pauses.is_empty(), "{pauses:?}");
 
     test.run(&["stream", "scale", "files", "1"]).await?;
     wait_for_executors(&test, &stream, 1).await?;
-    stream.wait_for_status("a fixed number", |status| status.scaling.is_empty()).await.map(drop)
+    stream.wait_for_scaling("a fixed number", StreamScaling::is_empty).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn executors_give_way_to_their_driver_if_it_needs_their_quota() -> anyhow::Result<()> {
+    let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
+    let dir = tempfile::tempdir()?;
+    let job = build_file_job(dir.path())?;
+    let job = Job::from_toml_str(&format!("role = 'etl'\n{}", job.as_toml()))?;
+    test.run(&["quota", "set", "etl", "--limit", "mem:400"]).await?;
+
+    add_file(dir.path(), 0..RECORDS)?;
+    let stream = SubmittedJob::new(&test, job, &[]).await?;
+    wait_for_executors(&test, &stream, 4).await?;
+
+    let mut larger = spec_with_fail_points(&stream.job, &[])?;
+    larger.resources = Resources::parse("cpus:0.1;mem:390")?.to_proto();
+    test.waiting_operator()?.update_driver(larger, None).await?;
+    stream.wait_until("the larger driver", |register| register.generation > 1).await?;
+
+    add_file(dir.path(), RECORDS..2 * RECORDS)?;
+    recount(&stream, 2 * RECORDS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,7 +148,7 @@ async fn a_stream_of_an_earlier_release_keeps_two_full_executors() -> anyhow::Re
     let stream = SubmittedJob::with_spec(&test, job, spec).await?;
     recount(&stream, RECORDS).await?;
     assert_eq!(sum_cpus(&wait_for_executors(&test, &stream, 2).await?), 1.0);
-    assert!(stream.wait_for_status("a status", |_| true).await?.scaling.is_empty());
+    assert!(!stream.status(&[]).await?.contains("its load needs"));
     Ok(())
 }
 

@@ -75,6 +75,8 @@ pub(crate) struct BatchWork {
     pub(crate) batch: u64,
     /// The batch's scan has left input unread.
     pub(crate) has_backlog: bool,
+    /// More executors could shorten the batch.
+    pub(crate) is_parallel: bool,
     /// One task per slot, without attempt IDs.
     pub(crate) tasks: Vec<SlotTask>,
     pub(crate) early_results: EarlyResults,

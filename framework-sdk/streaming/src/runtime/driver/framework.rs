@@ -2,9 +2,10 @@
 //! and shuts them down when the job finishes.
 //!
 //! ```text
-//! scaler.rs   how many executors the load needs (pure)
-//! elastic.rs  applies that number, and launches the extra executors
-//! health.rs   why executors are missing or cannot work
+//! scaler.rs          how many executors the load needs (pure)
+//! elastic.rs         applies that number, and launches the extra executors
+//! scaling_report.rs  the register with those decisions
+//! health.rs          why executors are missing or cannot work
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::scaler::Scaler;
+use self::scaling_report::ScalingReport;
 use super::fleet::{Fleet, KillTarget};
 use super::memory::RoomSearch;
 use super::pool::{ConnectedExecutors, PoolEvent};
@@ -43,6 +45,7 @@ use crate::storage::shared_dirs::{self, SharedDir};
 mod elastic;
 mod health;
 mod scaler;
+mod scaling_report;
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
@@ -126,6 +129,7 @@ pub(crate) struct FrameworkScheduler {
     extra: Fleet,
     /// `None` if the number of executors is fixed.
     scaler: Option<Scaler>,
+    scaling_report: ScalingReport,
     extra_missing_since: Option<Instant>,
     room_search: RoomSearch,
     /// The offer with room for this driver's successor, and since when it is held.
@@ -184,6 +188,7 @@ impl FrameworkScheduler {
             fleet: create_fleet(ExecutorKind::Standing, job.count_standing_executors()),
             extra: create_fleet(ExecutorKind::Extra, 0),
             scaler: job.find_executor_range().map(Scaler::new),
+            scaling_report: ScalingReport::default(),
             extra_missing_since: None,
             room_search: RoomSearch::default(),
             held_offer: None,
@@ -221,6 +226,10 @@ impl FrameworkScheduler {
     /// Returns the handle with which the driver looks for more memory in the offers.
     pub(super) fn room_search(&self) -> RoomSearch {
         self.room_search.clone()
+    }
+
+    pub(super) fn scaling_report(&self) -> ScalingReport {
+        self.scaling_report.clone()
     }
 
     /// Runs until `finished` is canceled, then shuts down all executors.
@@ -626,6 +635,11 @@ impl FrameworkScheduler {
             (environment::JOB, environment::encode(&self.job)),
         ];
         let mut command = environment::command("stream-executor", variables);
+        let has_receiver =
+            self.job.source.has_receivers() && ExecutorKind::of(task) == ExecutorKind::Standing;
+        if self.scaler.is_some() && !has_receiver {
+            environment::set(&mut command, environment::DISPOSABLE, "1".to_owned());
+        }
         environment::forward_access(&mut command);
         fail_point::forward_to_executor(self.environment.generation, &mut command);
 

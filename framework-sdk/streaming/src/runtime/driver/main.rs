@@ -163,7 +163,7 @@ async fn review_earlier_runs(
     let driver = masters.read_driver().await?;
     options.earlier_runs = EarlierRuns::new(&driver, environment.generation);
     options.avoids_slots = memory::count_recent_crashes(&driver) > 0;
-    memory::adjust(job, &masters, &driver).await
+    Box::pin(memory::adjust(job, &masters, &driver)).await
 }
 
 async fn save_tail(tail: &TailBuffer, environment: &DriverEnvironment) -> anyhow::Result<()> {
@@ -314,6 +314,7 @@ pub(super) async fn run(
         pool_events,
     ));
 
+    let reporting = Box::pin(framework.scaling_report().publish(&register));
     let finished = CancellationToken::new();
     let saving = Box::pin(save_tail_early(&tail, &register, &finished));
     let scheduling =
@@ -326,6 +327,7 @@ pub(super) async fn run(
         Err(error) = registrar => Err(error),
         never = WakeFilter::new(growing) => match never {},
         never = WakeFilter::new(working) => match never {},
+        never = WakeFilter::new(reporting) => match never {},
         never = WakeFilter::new(observe_peers(job, &connected, waits())), if has_links => match never {},
     }
 }

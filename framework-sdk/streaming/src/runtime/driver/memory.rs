@@ -182,9 +182,8 @@ enum Ceiling {
 impl Ceiling {
     /// Finds the ceiling, given the memory of each agent.
     fn find(job: &Job, agents_mib: &[u64]) -> Self {
-        // The job's executors may all be on the largest agent.
-        let (_, executor_mib) = job.find_standing_reservation();
-        let executors_mib = u64::from(job.count_standing_executors()) * executor_mib;
+        // The job's executors may all be on the largest agent, and a driver that needed all of that would rarely fit.
+        let executors_mib = u64::from(job.executors.count) * job.executors.mem_mib;
         let available = agents_mib.iter().max().map_or(0, |mib| mib - executors_mib.min(mib / 2));
 
         if job.driver_max_mem_mib <= available {

@@ -28,6 +28,9 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// After this long without a driver, the executor exits to release its resources.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The same for a disposable executor, whose resources may be all that keeps its driver from starting. It is longer than
+/// [`SENTINEL_TIMEOUT`].
+const DISPOSABLE_ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the driver's sentinel file. Network file systems may show a new file only after some seconds.
 const SENTINEL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -86,8 +89,10 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         reason
     };
 
+    let is_disposable = std::env::var_os(environment::DISPOSABLE).is_some();
+    let orphan_timeout = if is_disposable { DISPOSABLE_ORPHAN_TIMEOUT } else { ORPHAN_TIMEOUT };
     let exit = tokio::select! {
-        exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, ORPHAN_TIMEOUT) => exit,
+        exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, orphan_timeout) => exit,
         never = Box::pin(locator.follow_time()) => match never {},
         reason = receiving => {
             let Some(fault) = reason.fault else { return Err(reason.into()) };
@@ -99,7 +104,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     info!(?exit, "executor exiting");
     Ok(match exit {
         ExecutorExit::Dismissed => 0,
-        ExecutorExit::Orphaned => 1,
+        ExecutorExit::Orphaned => u8::from(!is_disposable),
         ExecutorExit::DirNotShared(dir) => {
             let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
             let description = dir.describe(&job);

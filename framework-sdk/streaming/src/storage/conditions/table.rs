@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tepui_proto::stream_scaling::StreamScaling;
 use tepui_proto::stream_status::{MAX_PROBLEMS, StreamProblem};
 use tepui_std_ext::sync::lock;
 use tokio::time::Instant;
@@ -44,7 +43,6 @@ pub(crate) struct Conditions {
 pub(super) struct ConditionTable {
     pub(super) current: Vec<Condition>,
     refreshed_at: Option<Instant>,
-    scaling: StreamScaling,
     pub(super) published_batch: u64,
     /// The stream that the sink waits for.
     pub(super) awaited_target: Option<String>,
@@ -60,8 +58,6 @@ impl Conditions {
         let own = self.describe().problems;
         let inherited =
             stored.problems.iter().filter(|problem| own.iter().all(|own| own.kind != problem.kind));
-
-        self.update_scaling(|scaling| scaling.clone_from(&stored.scaling));
 
         let current = &mut lock(&self.table).current;
         current.extend(inherited.cloned().map(Condition::Problem));
@@ -96,10 +92,6 @@ impl Conditions {
         }
     }
 
-    pub(crate) fn update_scaling(&self, update: impl FnOnce(&mut StreamScaling)) {
-        update(&mut lock(&self.table).scaling);
-    }
-
     /// Sets the keys of `status` that derive from the conditions.
     pub(crate) fn describe_in(&self, status: &mut StatusSection) {
         let mut warnings = Vec::new();
@@ -107,7 +99,6 @@ impl Conditions {
         status.pinned_error = None;
         status.problems.clear();
         status.notes.clear();
-        status.scaling.clone_from(&lock(&self.table).scaling);
 
         for condition in &lock(&self.table).current {
             match condition {
@@ -139,9 +130,7 @@ impl Conditions {
     /// Returns whether the difference from the `stored` conditions is worth a write of its own.
     pub(crate) fn needs_write(&self, stored: &StatusSection, now: Instant) -> bool {
         let current = self.describe();
-        let has_same_texts = current.warning == stored.warning
-            && current.notes == stored.notes
-            && current.scaling == stored.scaling;
+        let has_same_texts = current.warning == stored.warning && current.notes == stored.notes;
         if current.problems == stored.problems {
             return !has_same_texts;
         }

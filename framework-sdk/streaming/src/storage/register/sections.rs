@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
-use tepui_proto::stream_scaling::StreamScaling;
 use tepui_proto::stream_status::{StepCount, StreamPauses, StreamProblem};
 
 use super::{
@@ -189,7 +188,6 @@ pub(crate) struct StatusSection {
     pub(crate) targets: Vec<String>,
     /// An older driver drops these too.
     pub(crate) step_counts: Vec<StepCount>,
-    pub(crate) scaling: StreamScaling,
 }
 
 impl Sections {
@@ -269,7 +267,6 @@ impl Serialize for Sections {
         put(&mut map, "senders", &status.senders)?;
         put(&mut map, "targets", &status.targets)?;
         put(&mut map, "step_counts", &status.step_counts)?;
-        put(&mut map, "scaling", &status.scaling)?;
         map.end()
     }
 }

@@ -121,14 +121,8 @@ fn encode_full_register() -> Vec<u8> {
     pauses.add(PauseCause::Driver, 8000, 40);
     let mut step = tepui_proto::stream_status::StepCount::new("filter");
     step.add(Some(41), Some(42));
-    let mut scaling = tepui_proto::stream_scaling::StreamScaling::default();
-    scaling.record(8500, 3, tepui_proto::stream_scaling::ScalingReason::Backlog);
-    scaling.min = 1;
-    scaling.max = 4;
-    scaling.unplaced = 2;
     let status = super::StatusSection {
         pauses,
-        scaling,
         step_counts: vec![step],
         notes: vec!["note".into()],
         problems: vec![tepui_proto::stream_status::StreamProblem::new("kind", "message", "remedy")],

@@ -168,6 +168,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         BatchWork {
             batch: plan.batch,
             has_backlog: self.planner.last_scan.as_ref().is_some_and(|scan| scan.has_backlog),
+            is_parallel: self.is_parallel(plan),
             tasks: plan.slots.iter().enumerate().map(task).collect(),
             early_results: EarlyResults::default(),
         }

@@ -19,6 +19,8 @@ const MAX_UNDIVIDED_RECORDS: usize = 100;
 const MAX_UNDIVIDED_BYTES: usize = 1 << 20;
 /// After a slower batch, a job whose single records may take long divides its batches again.
 const QUICK_BATCH_MS: u64 = 50;
+/// A batch with fewer records is slow only on a loaded host, unless single records may take long.
+const MIN_PARALLEL_RECORDS: u64 = 1000;
 /// A plan is stored after all if its slots take longer. It tells a successor that its records exist, even if their WALs
 /// are lost, and a savepoint that the last batch is published.
 pub(super) const MAX_UNSTORED_TIME: Duration = Duration::from_secs(1);
@@ -43,6 +45,12 @@ impl<S, X, P> Engine<S, X, P> {
         } else {
             job.slots
         }
+    }
+
+    /// Returns whether more executors could shorten the batch of `plan`.
+    pub(super) fn is_parallel(&self, plan: &Plan) -> bool {
+        let has_slow_records = self.setup.job.operators.iter().any(Operator::can_expand);
+        plan.slots.len() > 1 && (has_slow_records || plan.records >= MIN_PARALLEL_RECORDS)
     }
 
     /// Returns whether `plan` must be durable before its slots run. If not, all that they leave behind has a unique

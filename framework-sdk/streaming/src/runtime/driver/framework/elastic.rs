@@ -42,7 +42,7 @@ impl FrameworkScheduler {
     pub(super) fn scale(&mut self, now_ms: u64) {
         let is_starting = !self.may_launch();
         let Some(scaler) = &mut self.scaler else {
-            return self.conditions.update_scaling(|scaling| *scaling = StreamScaling::default());
+            return self.scaling_report.update(|scaling| *scaling = StreamScaling::default());
         };
         let range = scaler.range();
 
@@ -78,7 +78,7 @@ impl FrameworkScheduler {
 
         if decision.is_some() || !is_starting {
             let unplaced = self.count_unplaced(now_ms);
-            self.conditions.update_scaling(|scaling| {
+            self.scaling_report.update(|scaling| {
                 scaling.min = range.min;
                 scaling.max = range.max;
                 scaling.unplaced = unplaced;

@@ -50,7 +50,7 @@ struct Allowance {
 /// What a driver asks for, in MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Growth {
-    /// It is close to its limit. It takes less than it wants if there is no more room.
+    /// It is close to its limit. It takes less than it wants if there is no more room, but a relaunch must be worth it.
     Limit { min: u64, wanted: u64 },
     /// It keeps using more than it has reserved.
     Reservation(u64),
@@ -60,9 +60,9 @@ impl Allowance {
     /// Decides for a driver that has used more than its reservation for `excess_time`.
     fn plan_growth(self, used_mib: u64, excess_time: Duration, factor: u64) -> Option<Growth> {
         let is_near_limit = 100 * used_mib >= GROWTH_PERCENT * (self.limit + COMMAND_OVERHEAD_MIB);
-        if is_near_limit && self.limit < self.ceiling {
-            let wanted = (factor * self.limit).min(self.ceiling);
-            return Some(Growth::Limit { min: (self.limit + self.limit / 4).min(wanted), wanted });
+        let min = self.limit + self.limit / 4;
+        if is_near_limit && min <= self.ceiling {
+            return Some(Growth::Limit { min, wanted: (factor * self.limit).min(self.ceiling) });
         }
 
         let wanted = (used_mib + used_mib / 4).next_power_of_two().min(self.limit).min(self.ceiling);
@@ -193,16 +193,17 @@ impl MemoryMonitor<'_> {
     }
 
     fn report_no_room(&self, used_mib: u64, allowance: Allowance, min_mib: u64) {
-        debug!(used_mib, min_mib, "no offer has room for a larger driver");
+        let Allowance { reserved, limit, .. } = allowance;
         let message = format!(
-            "the driver has outgrown its {} MiB, and neither an agent nor its role's quota has room for {min_mib} MiB",
-            allowance.reserved
+            "the driver uses over {} MiB; it has reserved {reserved} and its limit is {limit}, but finds no room for \
+             at least {min_mib}",
+            used_mib / 32 * 32
         );
-        self.conditions.raise(
-            NO_ROOM,
-            &message,
-            "free memory on an agent, add an agent, or raise the role's quota",
+        let remedy = format!(
+            "if `tepui quota` shows the role {} near its limit, raise that; otherwise free memory on an agent, or add one",
+            self.job.role
         );
+        self.conditions.raise(NO_ROOM, &message, &remedy);
     }
 }
 
@@ -230,6 +231,7 @@ mod tests {
             (burstable, 600, 60, Some(Growth::Reservation(768))),
             (grown, 2400, 0, None),
             (grown, 2500, 0, Some(Growth::Limit { min: 3840, wanted: 4096 })),
+            (Allowance { ceiling: 3200, ..grown }, 2500, 0, None),
             (largest, 4100, 600, None),
         ] {
             let growth = allowance.plan_growth(used_mib, Duration::from_secs(excess_seconds), GROWTH_FACTOR);

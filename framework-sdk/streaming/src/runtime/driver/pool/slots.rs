@@ -139,8 +139,8 @@ impl<P: Probe> PoolSlots<P> {
     }
 
     /// Reports whether the batch is late, given when it last advanced. Only the wait for a connected executor counts.
-    /// Also reports whether more executors could shorten the batch, which they can if it `is_divided` or late.
-    fn report_pace(&self, scheduler: &SlotScheduler, advanced_at: &mut Instant, is_divided: bool) {
+    /// Also reports whether more executors could shorten the batch, which they can if it `is_parallel` or late.
+    fn report_pace(&self, scheduler: &SlotScheduler, advanced_at: &mut Instant, is_parallel: bool) {
         let is_held = self.connected.hold.borrow().is_some();
         if is_held || self.executors.is_empty() || self.connected.store_delay().is_some() {
             *advanced_at = Instant::now();
@@ -152,7 +152,7 @@ impl<P: Probe> PoolSlots<P> {
         self.connected.is_batch_late.store(is_late, Ordering::Relaxed);
 
         let is_running = self.executors.values().any(|executor| !executor.running.is_empty());
-        self.connected.set_busy(is_late || (is_divided && is_running));
+        self.connected.set_busy(is_late || (is_parallel && is_running));
     }
 
     /// Removes an executor and reassigns its slots. Idempotent.
@@ -298,7 +298,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         work: BatchWork,
         conditions: &Conditions,
     ) -> Result<Vec<SlotResult>, SlotFailure> {
-        let is_divided = work.tasks.len() > 1 || work.has_backlog;
+        let is_parallel = work.is_parallel || work.has_backlog;
         if work.has_backlog {
             self.connected.report_backlog();
         }
@@ -338,7 +338,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 work.early_results.report(result);
                 reported += 1;
             }
-            self.report_pace(&scheduler, &mut advanced_at, is_divided);
+            self.report_pace(&scheduler, &mut advanced_at, is_parallel);
             conditions.set_stall(StallReason::Registry, scheduler.find_stall());
             if let Some(results) = scheduler.take_results() {
                 self.connected.set_busy(false);
@@ -444,6 +444,7 @@ mod tests {
         let work = BatchWork {
             batch: 1,
             has_backlog: false,
+            is_parallel: false,
             tasks: vec![SlotTask::default()],
             early_results: EarlyResults::default(),
         };
