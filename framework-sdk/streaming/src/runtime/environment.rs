@@ -118,8 +118,8 @@ pub(crate) struct DriverOptions {
     pub(crate) note: Option<String>,
     /// A recent driver has run out of memory or crashed, which a slot in it may have caused.
     pub(crate) avoids_slots: bool,
-    /// The gap between batches grows while the driver waits for a CPU.
-    pub(crate) follows_host_load: bool,
+    /// The driver has its process to itself, so it acts on the memory and the CPU wait of that.
+    pub(crate) owns_process: bool,
     /// An error that stops the job before it runs.
     pub(crate) fatal_error: Option<String>,
     pub(crate) earlier_runs: EarlierRuns,

@@ -43,8 +43,8 @@ const STEADY_QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// Entries per second in the masters' log, above which jobs that start on arrival add none.
 const LOG_BUDGET: f64 = 400.0;
-/// Slow masters have a smaller budget, with this many writes in flight on average. Concurrent writes share an fsync, and
-/// a lower number would take a busy host for a full log, and push every gap to the interval.
+/// Slow masters have a smaller budget, with this many writes in flight on average. Concurrent writes share an fsync.
+/// A lower number would take a busy host for a full log, and push every gap to the interval.
 const WRITES_IN_FLIGHT: f64 = 4.0;
 const LOG_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a job whose input is so sparse that its gap hardly matters.
@@ -278,8 +278,12 @@ impl AdaptivePace {
     fn find_next_start(&mut self, started_at: Instant, cost: BatchCost) -> Instant {
         // An election must not slow the job down for long afterward.
         self.commit_time = (self.commit_time * 3 + cost.commit_time.min(self.max_gap / COMMITS_PER_GAP)) / 4;
-        self.cpu_wait = (self.cpu_wait * 3 + cost.cpu_wait.min(self.max_gap / CPU_WAITS_PER_GAP)) / 4;
+
+        // One long wait is no sign of a busy host, so the average follows it only if it repeats.
+        let max_wait = (self.cpu_wait * 4 + Duration::from_millis(1)).min(self.max_gap / CPU_WAITS_PER_GAP);
+        self.cpu_wait = (self.cpu_wait * 3 + cost.cpu_wait.min(max_wait)) / 4;
         let by_host = self.cpu_wait * CPU_WAITS_PER_GAP;
+
         let by_state = Duration::from_secs_f64(cost.state_bytes as f64 / STATE_BYTES_PER_SECOND);
 
         let mut by_letters = Duration::ZERO;

@@ -107,7 +107,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     Box::pin(put_leader_first(&mut environment.masters)).await?;
 
     let mut options = environment::driver_options();
-    options.follows_host_load = true;
+    options.owns_process = true;
     match Box::pin(review_earlier_runs(&job, &environment, &mut options)).await {
         Ok(MemoryDecision::Run(note)) => options.note = note,
         Ok(MemoryDecision::Relaunch) => return Ok(EXIT_REPLACED),
@@ -207,6 +207,7 @@ pub(super) async fn run(
     let probe = FailPoint::from_env(environment.generation)?;
     let may_have_moved = options.savepoint.is_some() && !job.checkpoint.is_in_cluster();
     let publish_only = options.publish_only;
+    let owns_process = options.owns_process;
 
     let (listener, address) = listen().await?;
     let (pool_events, inbox) = pool::event_channel();
@@ -325,7 +326,7 @@ pub(super) async fn run(
     tokio::select! {
         code = run_with_executors(job, &mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
-        never = WakeFilter::new(growing) => match never {},
+        never = WakeFilter::new(growing), if owns_process => match never {},
         never = WakeFilter::new(working) => match never {},
         never = WakeFilter::new(reporting) => match never {},
         never = WakeFilter::new(observe_peers(job, &connected, waits())), if has_links => match never {},

@@ -144,7 +144,7 @@ fn running(task: &v1::TaskInfo) -> v1::TaskStatus {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_driver_launches_executors_and_shuts_them_down() {
     let dir = tempfile::tempdir().unwrap();
-    let job = job(dir.path(), true);
+    let job = job(dir.path(), true).with_executor_count(2).unwrap();
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let mut executors = JoinSet::new();
@@ -305,7 +305,7 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<MockRegister>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slot_that_kills_every_executor_stops_the_job_and_is_named() {
     let dir = tempfile::tempdir().unwrap();
-    let job = job(dir.path(), true);
+    let job = job(dir.path(), true).with_executor_count(2).unwrap();
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let script = async {

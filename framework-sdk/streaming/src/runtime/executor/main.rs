@@ -28,8 +28,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// After this long without a driver, the executor exits to release its resources.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// The same for a disposable executor, whose resources may be all that keeps its driver from starting. It is longer than
-/// [`SENTINEL_TIMEOUT`].
+/// The same for a disposable executor, whose resources may be all that keeps its driver from starting. It is longer
+/// than [`SENTINEL_TIMEOUT`].
 const DISPOSABLE_ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the driver's sentinel file. Network file systems may show a new file only after some seconds.
 const SENTINEL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -207,6 +207,14 @@ fn the_gap_grows_while_batches_wait_for_a_cpu_and_shrinks_afterward() {
 }
 
 #[test]
+fn one_long_wait_for_a_cpu_leaves_the_gap_alone() {
+    let zero = Instant::now();
+    let mut schedule = Schedule::new(SECOND, true, zero);
+    let cost = BatchCost { cpu_wait: ms(500), ..BatchCost::default() };
+    assert_eq!(measure_gap(&mut schedule, zero, cost), MIN_GAP);
+}
+
+#[test]
 fn steady_dead_letters_make_one_file_in_each_interval_after_a_burst() {
     let zero = Instant::now();
     let mut schedule = Schedule::new(SECOND, true, zero);

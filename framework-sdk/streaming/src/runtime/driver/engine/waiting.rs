@@ -30,7 +30,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let interval = self.setup.job.batch.interval;
         let mut schedule = Schedule::new(interval, self.setup.job.starts_on_arrival(), Instant::now());
         let mut spacing = BatchSpacing::new(&self.setup.job);
-        let follows_host_load = self.setup.options.follows_host_load && self.setup.job.starts_on_arrival();
+        let follows_host_load = self.setup.options.owns_process && self.setup.job.starts_on_arrival();
         let cpu_wait = if follows_host_load { CpuWaitClock::open() } else { CpuWaitClock::default() };
         let mut pauses = PauseMeter::new(self.count_failures());
 

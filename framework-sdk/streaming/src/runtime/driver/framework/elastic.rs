@@ -71,7 +71,8 @@ impl FrameworkScheduler {
             self.revived = false;
         }
 
-        let lacks_room = self.shortage_since.is_some_and(|since| since.elapsed() >= SHARING_CHECK_TIMEOUT);
+        let lacks_room = self.shortage_since.is_some_and(|since| since.elapsed() >= SHARING_CHECK_TIMEOUT)
+            && self.fleet.unshared_agents().len() == 0;
         if range.min == 0 && (standing == 0 || lacks_room || !self.is_new_job) {
             self.connected.allow_driver_worker();
         }
@@ -98,8 +99,8 @@ impl FrameworkScheduler {
         if since.elapsed() >= SHORTAGE_REPORT_DELAY { missing } else { 0 }
     }
 
-    /// Takes the offer that has room for a larger driver out of `offers`. Holding it until this driver exits keeps other
-    /// streams from counting on the same room.
+    /// Takes the offer that has room for a larger driver out of `offers`. Holding it until this driver exits keeps
+    /// other streams from counting on the same room.
     pub(super) fn hold_room_for_driver(&mut self, offers: &mut Vec<v1::Offer>, now_ms: u64) {
         if self.held_offer.is_some() {
             return;

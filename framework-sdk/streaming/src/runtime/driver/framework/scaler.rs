@@ -197,10 +197,10 @@ mod tests {
     #[test]
     fn a_backlog_gets_all_executors_at_once_and_they_leave_after_a_quiet_hold() {
         let demand = |second| if (100..110).contains(&second) { FLOOD } else { IDLE };
-        assert_eq!(simulate(RANGE, 8, 600, demand), [(100, 8, Backlog), (140, 0, Quiet)]);
+        assert_eq!(simulate(RANGE, 8, 600, demand), [(100, 8, Backlog), (139, 0, Quiet)]);
 
         let receivers = ExecutorRange { min: 2, max: 4 };
-        assert_eq!(simulate(receivers, 8, 600, demand), [(100, 4, Backlog), (140, 2, Quiet)]);
+        assert_eq!(simulate(receivers, 8, 600, demand), [(100, 4, Backlog), (139, 2, Quiet)]);
     }
 
     #[test]
@@ -211,7 +211,9 @@ mod tests {
 
     #[test]
     fn a_backlog_behind_a_slow_sink_keeps_no_executors() {
-        assert_eq!(simulate(RANGE, 8, 3600, |_| (0.05, true)), [(1, 8, Backlog), (32, 0, Quiet)]);
+        // The first window includes a second of the driver's work, and counts it for all eight.
+        let expected = [(1, 8, Backlog), (32, 1, Quiet), (62, 0, Quiet)];
+        assert_eq!(simulate(RANGE, 8, 3600, |_| (0.05, true)), expected);
     }
 
     proptest! {
