@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
+use tepui::cluster::Options;
 use tepui_testkit::{Prerequisite, find_program, require, require_found, reserve_port};
 use tepui_tests::harness::{self, TestBed};
 
@@ -17,6 +18,7 @@ use terminal::Terminal;
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
 const MANUAL_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
+const README: &str = "../README.md";
 const QUICK_START: &str = "quickstart.md";
 /// It stops masters, so it cannot share a cluster with the guide that has already killed one.
 const FRAMEWORK_GUIDE: &str = "guides/framework.md";
@@ -46,15 +48,8 @@ fn list_guides() -> Result<Vec<String>> {
     Ok(guides)
 }
 
-#[tokio::test]
-async fn the_quick_start_prints_what_it_shows() -> Result<()> {
-    // The page puts its cluster into the directory that the test bed watches.
-    let bed = TestBed::create()?;
-    Terminal::open(bed.dir(), None)?.follow_guide(QUICK_START).await
-}
-
-#[tokio::test]
-async fn the_guides_print_what_they_show_one_after_another_on_one_cluster() -> Result<()> {
+/// Returns the options of a cluster like that of the quick start.
+fn build_cluster_options() -> Options {
     let mut options = harness::stable_options(TEPUI, 3, 2);
     // The guides show generations, so a stall must not replace a driver.
     options.master_args.push("--suspicion-timeout=10s".to_owned());
@@ -64,8 +59,30 @@ async fn the_guides_print_what_they_show_one_after_another_on_one_cluster() -> R
         let resources = format!("cpus:2;mem:2048;disk:4096;ports:[{}]", ports.join(","));
         options.agent_variants.push((resources, Vec::new()));
     }
+    options
+}
 
-    let mut started = harness::start(options).await?;
+#[tokio::test]
+async fn the_quick_start_prints_what_it_shows() -> Result<()> {
+    // The page puts its cluster into the directory that the test bed watches.
+    let bed = TestBed::create()?;
+    Terminal::open(bed.dir(), None)?.follow_guide(QUICK_START).await
+}
+
+#[tokio::test]
+async fn the_readme_prints_what_it_shows() -> Result<()> {
+    if !require(Prerequisite::Python) {
+        return Ok(());
+    }
+
+    let mut started = harness::start(build_cluster_options()).await?;
+    let dir = started.cluster.dir().join("readme");
+    Terminal::open(&dir, Some(&mut started.cluster))?.follow_guide(README).await
+}
+
+#[tokio::test]
+async fn the_guides_print_what_they_show_one_after_another_on_one_cluster() -> Result<()> {
+    let mut started = harness::start(build_cluster_options()).await?;
     for page in list_guides()?.into_iter().filter(|page| page != FRAMEWORK_GUIDE && page != HTTPS_GUIDE) {
         if PYTHON_GUIDES.contains(&page.as_str()) && !require(Prerequisite::Python) {
             continue;
