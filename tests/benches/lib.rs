@@ -12,11 +12,8 @@ mod masters;
 mod memory;
 mod meter;
 mod plot;
-mod queue;
 mod scheduling;
-mod spark;
 mod streaming;
-mod volumes;
 
 pub use tepui_tests::figure::Figure;
 
@@ -24,20 +21,18 @@ pub use tepui_tests::figure::Figure;
 pub struct Settings {
     /// Selects a smoke run with few repetitions.
     pub short: bool,
-    /// Duration of each phase of the benchmarks that count elections and restarts.
+    /// Duration of the load in `many-streams`.
     pub minutes: f64,
     /// The `--raft-profile` for benchmarks that run masters. `None` uses the masters' default.
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`,
-    /// `updating-windows`, `short-tasks`, `framework-recovery`, `burst` and `flink`, three by default; and of
-    /// `workloads`, `latency`, `idle` and `many-streams`, one by default.
+    /// Rounds of `stream-peers`, `stream-state`, `checkpoints`, `power-cuts`, `short-tasks`, `framework-recovery` and
+    /// `flink`, three by default; and of `workloads`, `latency`, `light-streams` and `many-streams`, one by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
-    /// Those of `engine-cuts` are dstreams, structured and flink.
     pub engines: Vec<String>,
-    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `quiet-streams`, `broken-hosts`,
+    /// Cases of `stream-peers`, `workloads`, `latency`, `light-streams`, `quiet-streams`, `broken-hosts`,
     /// `short-tasks` or `framework-recovery`; by default all.
     pub only: Vec<String>,
     /// Rows of `workloads`, 4 million by default, and of `flink`.
@@ -45,7 +40,7 @@ pub struct Settings {
     /// Run `workloads` without DuckDB, and again with ten times the rows.
     pub growth: bool,
     /// Where streams keep their checkpoints. By default, in a directory for `workloads`, and in the cluster for
-    /// `latency`, `idle` and `many-streams`.
+    /// `latency` and `many-streams`.
     pub checkpoint: Option<CheckpointLocation>,
     /// Number of faults in `bad-year`; 100 by default.
     pub faults: Option<std::num::NonZeroUsize>,
@@ -65,67 +60,40 @@ pub enum CheckpointLocation {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 61] = [
+pub const BENCHMARKS: [(&str, &str); 34] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
-    ("demands", "demands"),
     ("failover", "P4"),
     ("reregistration", "P5"),
     ("transfer", "P6"),
     ("framework-recovery", "framework-recovery"),
     ("launches", "P7"),
-    ("fleet-launches", "fleet-launches"),
     ("million-tasks", "P8"),
     ("overload", "overload"),
     ("commands", "P10"),
-    ("images", "images"),
     ("state", "P11"),
-    ("dashboard", "dashboard"),
     ("memory", "P12"),
     ("raft", "P13"),
-    ("streams", "P14"),
     ("stream-recovery", "P15"),
-    ("stream-peers", "stream-peers"),
+    ("stream-peers", "P14"),
     ("workloads", "workloads"),
     ("stream-state", "stream-state"),
-    ("small-files", "small-files"),
     ("checkpoints", "checkpoints"),
-    ("updating-windows", "updating-windows"),
     ("power-cuts", "power-cuts"),
     ("broken-hosts", "broken-hosts"),
     ("bad-year", "bad-year"),
-    ("engine-cuts", "engine-cuts"),
-    ("restarts", "restarts"),
-    ("state-restarts", "state-restarts"),
-    ("busy-streams", "busy-streams"),
-    ("old-files", "old-files"),
     ("latency", "latency"),
-    ("idle", "idle"),
     ("many-streams", "many-streams"),
     ("light-streams", "light-streams"),
     ("quiet-streams", "quiet-streams"),
-    ("burst", "burst"),
-    ("master-growth", "master-growth"),
     ("jobs", "jobs"),
     ("short-tasks", "short-tasks"),
-    ("job-memory", "job-memory"),
-    ("agent-cost", "agent-cost"),
-    ("python-jobs", "python-jobs"),
-    ("python-stream", "python-stream"),
-    ("lookup-tables", "lookup-tables"),
-    ("volumes", "volumes"),
     ("kafka", "kafka"),
-    ("sink-costs", "sink-costs"),
-    ("nexmark", "nexmark"),
     ("receivers", "receivers"),
     ("registry", "registry"),
     ("snapshots", "snapshots"),
-    ("spark", "spark"),
     ("flink", "flink"),
-    ("tls-failover", "tls-failover"),
-    ("handshakes", "handshakes"),
-    ("elections", "elections"),
     ("soak", "soak"),
 ];
 
@@ -144,64 +112,35 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P1" => run_blocking(settings, scheduling::allocator::full_cycles).await?,
         "P2" => run_blocking(settings, scheduling::allocator::quotas).await?,
         "P3" => run_blocking(settings, scheduling::allocator::reoffer_latency).await?,
-        "demands" => run_blocking(settings, queue::demands::throughput).await??,
-        "P4" => masters::failover::kill(settings, false).await?,
-        "tls-failover" => masters::failover::kill(settings, true).await?,
-        "handshakes" => Box::pin(masters::handshakes::cost(settings)).await?,
+        "P4" => masters::failover::kill(settings).await?,
         "P5" => masters::storm::storm(settings).await?,
         "P6" => masters::failover::leadership_transfer(settings).await?,
         "framework-recovery" => Box::pin(masters::framework_recovery::measure(settings)).await?,
-        "elections" => masters::elections::spurious(settings).await?,
         "P7" => scheduling::launches::rate(settings).await?,
-        "fleet-launches" => Box::pin(scheduling::fleet_launches::rate(settings)).await?,
         "P8" => Box::pin(scheduling::fleet_launches::million(settings)).await?,
         "overload" => Box::pin(scheduling::fleet_launches::overload(settings)).await?,
         "P10" => scheduling::commands::commands(settings).await?,
-        "images" => Box::pin(scheduling::images::start_times(settings)).await?,
         "P11" => masters::reads::state(settings).await?,
-        "dashboard" => Box::pin(masters::dashboard::views(settings)).await?,
         "P12" => memory::idle(settings).await?,
         "P13" => masters::raft::throughput(settings).await?,
-        "P14" => streaming::streams::throughput(settings).await?,
         "P15" => streaming::recovery::pauses(settings).await?,
-        "stream-peers" => Box::pin(streaming::stream_scale::compare(settings)).await?,
+        "P14" => Box::pin(streaming::stream_scale::compare(settings)).await?,
         "workloads" => Box::pin(streaming::stream_scale::compare_workloads(settings)).await?,
         "stream-state" => Box::pin(streaming::stream_scale::state(settings)).await?,
-        "small-files" => Box::pin(streaming::stream_scale::small_files(settings)).await?,
         "checkpoints" => Box::pin(streaming::stream_scale::checkpoints(settings)).await?,
-        "updating-windows" => Box::pin(streaming::stream_scale::measure_updates(settings)).await?,
         "power-cuts" => streaming::hosts::run(settings, streaming::hosts::power_cuts).await?,
         "broken-hosts" => streaming::hosts::run(settings, streaming::hosts::broken_hosts).await?,
         "bad-year" => run_blocking(settings, bad_year::measure).await??,
-        "engine-cuts" => streaming::hosts::run(settings, streaming::engine_cuts::measure).await?,
-        "restarts" => streaming::hosts::run(settings, streaming::hosts::restarts_beside_busy_loops).await?,
-        "state-restarts" => {
-            streaming::hosts::run(settings, streaming::hosts::restarts_with_large_state).await?
-        }
-        "busy-streams" => streaming::hosts::run(settings, streaming::hosts::busy_streams).await?,
-        "old-files" => Box::pin(streaming::latency::measure_old_files(settings)).await?,
         "latency" => Box::pin(streaming::latency::measure_latency(settings)).await?,
-        "idle" => Box::pin(streaming::latency::measure_idle(settings)).await?,
         "many-streams" => Box::pin(streaming::latency::measure_many_streams(settings)).await?,
         "light-streams" => Box::pin(streaming::latency::measure_light_streams(settings)).await?,
         "quiet-streams" => Box::pin(streaming::latency::measure_quiet_streams(settings)).await?,
-        "burst" => Box::pin(streaming::stream_scale::measure_burst(settings)).await?,
-        "master-growth" => Box::pin(streaming::latency::measure_master_growth(settings)).await?,
         "short-tasks" => Box::pin(scheduling::short_tasks::compare(settings)).await?,
         "jobs" => Box::pin(scheduling::jobs::compare(settings)).await?,
-        "job-memory" => Box::pin(scheduling::jobs::memory(settings)).await?,
-        "agent-cost" => Box::pin(scheduling::jobs::agent_cost::measure(settings)).await?,
-        "python-jobs" => Box::pin(scheduling::jobs::python::measure(settings)).await?,
-        "python-stream" => run_blocking(settings, streaming::python_stream::compare).await??,
-        "lookup-tables" => Box::pin(streaming::lookup_tables::measure(settings)).await?,
-        "volumes" => Box::pin(volumes::compare(settings)).await?,
-        "sink-costs" => Box::pin(streaming::latency::measure_sink_costs(settings)).await?,
         "kafka" => streaming::inputs::kafka(settings).await?,
         "receivers" => streaming::inputs::receivers(settings).await?,
-        "nexmark" => streaming::nexmark::queries(settings).await?,
-        "registry" => run_blocking(settings, masters::registry::registry).await?,
+        "registry" => run_blocking(settings, masters::registry::measure_memory).await??,
         "snapshots" => masters::snapshots::pauses(settings).await?,
-        "spark" => Box::pin(spark::compare(settings)).await?,
         "flink" => Box::pin(flink::compare(settings)).await?,
         "soak" => scheduling::commands::soak(settings).await?,
         _later => return Ok(None),
@@ -253,7 +192,6 @@ async fn run_blocking<T: Send + 'static>(
 
 pub use bad_year::run_scheduler;
 pub use masters::raft::node as raft_node;
-pub use queue::trace::{TraceArguments, measure_trace};
 pub use scheduling::allocator::peak as allocator_peak;
 pub use tepui_fleet::simulated_agents;
 

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
 use clap::Parser;
-use tepui_bench::{BENCHMARKS, CheckpointLocation, Figure, Settings, TraceArguments};
+use tepui_bench::{BENCHMARKS, CheckpointLocation, Figure, Settings};
 
 /// With either variable set, every error captures a backtrace, which costs 15% of the simulated agents' time in P5.
 const BACKTRACE_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
@@ -16,7 +16,7 @@ const BACKTRACE_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
 #[derive(Parser)]
 #[command(
     about = "Runs Tepui's benchmarks",
-    after_help = "Examples:\n  bench failover raft\n  bench all --json\n  bench memory --short\n  bench elections --minutes 10 --profile wan\n  bench trace LOG.swf    (see `bench trace --help`)"
+    after_help = "Examples:\n  bench failover raft\n  bench all --json\n  bench memory --short\n  bench failover --profile wan"
 )]
 struct Arguments {
     /// Benchmarks to run, by their names in `docs/benchmarks.md`, or `all`.
@@ -25,7 +25,7 @@ struct Arguments {
     /// Do a smoke run with few repetitions.
     #[arg(long)]
     short: bool,
-    /// Duration of each phase that counts elections or restarts, in minutes. Use 10 for a conclusive result.
+    /// Duration of the load in `many-streams`, in minutes.
     #[arg(long, default_value_t = 0.5)]
     minutes: f64,
     /// Start the masters with this `--raft-profile`.
@@ -37,16 +37,14 @@ struct Arguments {
     /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
-    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints`, `power-cuts`, `engine-cuts`, `volumes`,
-    /// `updating-windows`, `short-tasks`, `framework-recovery`, `burst` and `flink`, three by default; and of
-    /// `workloads`, `latency`, `idle` and `many-streams`, one by default.
+    /// Rounds of `stream-peers`, `stream-state`, `checkpoints`, `power-cuts`, `short-tasks`, `framework-recovery` and
+    /// `flink`, three by default; and of `workloads`, `latency`, `light-streams` and `many-streams`, one by default.
     #[arg(long)]
     rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
-    /// Those of `engine-cuts` are dstreams, structured and flink.
     #[arg(long, value_delimiter = ',')]
     engines: Vec<String>,
-    /// Cases of `stream-peers`, `workloads`, `latency`, `idle`, `light-streams`, `quiet-streams`, `broken-hosts`,
+    /// Cases of `stream-peers`, `workloads`, `latency`, `light-streams`, `quiet-streams`, `broken-hosts`,
     /// `short-tasks` or `framework-recovery`; by default all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -57,7 +55,7 @@ struct Arguments {
     #[arg(long)]
     growth: bool,
     /// Where streams keep their checkpoints. By default, in a directory for `workloads`, and in the cluster for
-    /// `latency`, `idle` and `many-streams`.
+    /// `latency` and `many-streams`.
     #[arg(long, value_enum)]
     checkpoint: Option<CheckpointLocation>,
     /// Number of faults in `bad-year`; 100 by default.
@@ -90,9 +88,6 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(tepui_tests::hosts::bad_year::framework::SUBCOMMAND) {
         return tepui_bench::run_scheduler(std::env::args().nth(2).unwrap_or_default());
     }
-    if std::env::args().nth(1).as_deref() == Some("trace") {
-        return replay_trace(&TraceArguments::parse_from(std::env::args_os().skip(1)));
-    }
     let arguments = Arguments::parse();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -118,19 +113,6 @@ fn run_without_backtraces() -> io::Result<()> {
     }
     // `exec` returns only on failure.
     Err(command.exec())
-}
-
-fn replay_trace(arguments: &TraceArguments) -> ExitCode {
-    match tepui_bench::measure_trace(arguments) {
-        Ok(figures) => {
-            figures.iter().for_each(|figure| print_figure(figure, arguments.json));
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
-        }
-    }
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]

@@ -77,10 +77,10 @@ impl Cost {
         ]
     }
 
-    /// Returns the figures of a steady load. `target` applies to its share of a core.
-    pub(super) fn describe_load(self, id: &'static str, what: &str, target: &'static str) -> Vec<Figure> {
+    /// Returns the figures of a steady load.
+    pub(super) fn describe_load(self, id: &'static str, what: &str) -> Vec<Figure> {
         let share = 100.0 * self.cpu_seconds / self.wall_seconds;
-        let mut figures = vec![Figure::single(id, &format!("{what}: share of a core"), "%", target, share)];
+        let mut figures = vec![Figure::single(id, &format!("{what}: share of a core"), "%", "", share)];
         figures.extend(self.describe_work(id, what));
         figures
     }

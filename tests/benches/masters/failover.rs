@@ -35,13 +35,12 @@ struct Bench {
 }
 
 impl Bench {
-    async fn start(settings: &Settings, secure: bool) -> anyhow::Result<Self> {
+    async fn start(settings: &Settings) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
         options.agents = 1;
         options.master_args = settings.master_args();
         options.log = "warn".to_owned();
-        options.secure = secure;
         let mut cluster = LocalCluster::prepare(options)?;
         Box::pin(cluster.start_all(WAIT_TIMEOUT)).await?;
         cluster.wait_for_leader(WAIT_TIMEOUT).await?;
@@ -63,12 +62,11 @@ impl Bench {
             let line = variables.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
             line.map(str::to_owned).with_context(|| format!("the driver's environment lacks {name}"))
         };
-        let tls = cluster.ca_certificate().map(|ca| Tls::trusting(&ca)).transpose()?.unwrap_or_default();
         let timeouts = TimeoutPolicy::ConnectAndTotal {
             connect: Duration::from_millis(200),
             total: Duration::from_secs(1),
         };
-        let http = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&tls), timeouts)
+        let http = client_builder(ProxyPolicy::Direct, TlsPolicy::masters(&Tls::default()), timeouts)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
         Ok(Bench {
@@ -152,10 +150,10 @@ impl Bench {
 }
 
 /// P4: failover after the leader is killed, in turns with etcd if `.ci/peers etcd` has installed it.
-pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
+pub(crate) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let mut bench = Bench::start(settings, secure).await?;
-    let program = (!secure && !settings.short).then(|| find_program("etcd")).flatten();
+    let mut bench = Bench::start(settings).await?;
+    let program = (!settings.short).then(|| find_program("etcd")).flatten();
     let mut etcd =
         program.map(|program| EtcdCluster::start(program, bench.dir.path(), EtcdTimers::Fast)).transpose()?;
     let (mut samples, mut etcd_samples) = (Vec::new(), Vec::new());
@@ -176,11 +174,10 @@ pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Ve
         settings.profile_name(),
         distribution(&samples)
     );
-    let id = if secure { "tls-failover" } else { "P4" };
-    let mut figures = vec![Figure::of(id, &what, "ms", "p50 <= 100, p99 <= 1000", samples)];
+    let mut figures = vec![Figure::of("P4", &what, "ms", "p50 <= 100, p99 <= 1000", samples)];
     figures.extend(
         etcd.map(|_| {
-            Figure::of(id, "the same for etcd with timers of 30 and 150 ms", "ms", "", etcd_samples)
+            Figure::of("P4", "the same for etcd with timers of 30 and 150 ms", "ms", "", etcd_samples)
         }),
     );
     Ok(figures)
@@ -189,7 +186,7 @@ pub(crate) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Ve
 /// P6: leadership transfer after the leader receives SIGTERM.
 pub(crate) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let mut bench = Bench::start(settings, false).await?;
+    let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 50 } {
         let leader = bench.wait_until_healthy().await?;

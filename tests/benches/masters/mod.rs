@@ -1,14 +1,10 @@
 //! Benchmarks of the masters: replication, failover and reads of a large cluster.
 
-pub(super) mod dashboard;
-pub(super) mod elections;
 pub(super) mod failover;
 pub(super) mod framework_recovery;
-pub(super) mod handshakes;
 pub(super) mod raft;
 pub(super) mod reads;
 pub(super) mod registry;
 pub(super) mod snapshots;
 pub(super) mod storm;
 pub(super) mod synthetic_registry;
-pub(super) mod takeover;

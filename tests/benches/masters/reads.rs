@@ -69,7 +69,7 @@ struct Bench {
 impl Bench {
     async fn start(settings: &Settings) -> anyhow::Result<Bench> {
         let (agents, frameworks) = if settings.short { (200, 10) } else { (20_000, 250) };
-        let size = ClusterSize { agents, tasks_per_agent: 10, frameworks, reregistering: 0 };
+        let size = ClusterSize { agents, tasks_per_agent: 10, frameworks };
         let registry = tokio::task::spawn_blocking(move || with_history(size)).await?;
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let cluster = bootstrap_master(settings, dir.path(), registry).await?;

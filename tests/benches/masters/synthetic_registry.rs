@@ -1,9 +1,8 @@
 //! Synthetic registry of any size, built by applying log entries for agents, frameworks and running tasks.
 //!
-//! As in a master, each envelope is encoded and decoded, and the registry is published to readers after each one.
+//! As in a master, each envelope is encoded and decoded.
 
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
@@ -12,7 +11,7 @@ use tepui_raft_store::{NewCluster, Peer, Position};
 use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use tepui_scheduler_core::registry::{
     AdmitAgent, AdmitFramework, Envelope, Launch, LaunchItem, Observation, Observe, Observed, ObservedAccept,
-    ObservedAcknowledgement, ObservedStatus, Operation, Registry, TakeLead, decode_envelope, encode_envelope,
+    ObservedStatus, Operation, Registry, TakeLead, decode_envelope, encode_envelope,
 };
 use tepui_scheduler_core::status::task_view;
 use tepui_scheduler_testing as testing;
@@ -28,17 +27,15 @@ pub(crate) struct ClusterSize {
     pub(crate) agents: usize,
     pub(crate) tasks_per_agent: usize,
     pub(crate) frameworks: usize,
-    /// Number of agents that re-register after a leader change.
-    pub(crate) reregistering: usize,
 }
 
 impl ClusterSize {
     pub(crate) fn full() -> ClusterSize {
-        ClusterSize { agents: 50_000, tasks_per_agent: 10, frameworks: 300, reregistering: 10_000 }
+        ClusterSize { agents: 50_000, tasks_per_agent: 10, frameworks: 300 }
     }
 
     pub(crate) fn short() -> ClusterSize {
-        ClusterSize { agents: 500, tasks_per_agent: 10, frameworks: 30, reregistering: 100 }
+        ClusterSize { agents: 500, tasks_per_agent: 10, frameworks: 30 }
     }
 
     pub(crate) fn name(self) -> String {
@@ -47,26 +44,21 @@ impl ClusterSize {
     }
 }
 
-/// Apply times in microseconds, by kind of operation.
-pub(crate) type ApplyTimes = Vec<(&'static str, Vec<f64>)>;
-
 pub(crate) struct SyntheticCluster {
     size: ClusterSize,
     registry: Registry,
-    /// The clone that readers see. While it is alive, every change causes a copy-on-write.
-    published: Registry,
     now_ms: u64,
 }
 
-pub(crate) fn agent_id(number: usize) -> AgentId {
+fn agent_id(number: usize) -> AgentId {
     AgentId::from(format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-S{number}"))
 }
 
-pub(crate) fn framework_id(number: usize) -> FrameworkId {
+fn framework_id(number: usize) -> FrameworkId {
     FrameworkId::from(format!("5f0b6e1c-33a1-4f5f-9f2e-0c4b7a1d2e3f-{number:04}"))
 }
 
-pub(crate) fn agent_info(number: usize) -> v1::AgentInfo {
+fn agent_info(number: usize) -> v1::AgentInfo {
     let mut info = testing::agent_info(
         &format!("host-{number:05}.rack-{:03}.example.com", number / 40),
         "cpus:24;mem:65536;disk:1000000;ports:[31000-32000]",
@@ -75,7 +67,7 @@ pub(crate) fn agent_info(number: usize) -> v1::AgentInfo {
     info
 }
 
-pub(crate) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkId, v1::TaskInfo) {
+fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkId, v1::TaskInfo) {
     let framework = (agent * 7 + index * 13) % size.frameworks;
     let mut info = testing::task(&format!("service-{framework}.instance-{agent}-{index}"), "cpus:1;mem:2048");
     info.agent_id = Some(agent_id(agent).to_proto());
@@ -86,7 +78,7 @@ pub(crate) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkI
     (framework_id(framework), info)
 }
 
-pub(crate) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
+fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
     v1::TaskStatus {
         task_id: info.task_id.clone(),
         state: Some(state as i32),
@@ -100,19 +92,14 @@ pub(crate) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
 
 impl SyntheticCluster {
     pub(crate) fn new(size: ClusterSize) -> SyntheticCluster {
-        SyntheticCluster { size, registry: Registry::default(), published: Registry::default(), now_ms: 0 }
-    }
-
-    pub(crate) fn registry(&self) -> &Registry {
-        &self.registry
+        SyntheticCluster { size, registry: Registry::default(), now_ms: 0 }
     }
 
     pub(crate) fn into_registry(self) -> Registry {
         self.registry
     }
 
-    /// Commits one operation and returns the time taken, in microseconds.
-    fn commit(&mut self, operation: Operation) -> f64 {
+    fn commit(&mut self, operation: Operation) {
         self.now_ms += 1;
         let envelope = Envelope {
             epoch: self.registry.epoch,
@@ -123,16 +110,12 @@ impl SyntheticCluster {
             receipt: None,
             operation: Some(operation),
         };
-        let bytes = encode_envelope(&envelope);
-        let start = Instant::now();
-        if let Ok(envelope) = decode_envelope(bytes) {
-            std::hint::black_box(self.registry.apply(&envelope));
+        if let Ok(envelope) = decode_envelope(encode_envelope(&envelope)) {
+            let _outcome = self.registry.apply(&envelope);
         }
-        self.published = self.registry.clone();
-        start.elapsed().as_secs_f64() * 1e6
     }
 
-    fn launch(&mut self, agent: usize, index: usize) -> f64 {
+    fn launch(&mut self, agent: usize, index: usize) {
         let (framework, info) = task(self.size, agent, index);
         let item = LaunchItem {
             task: Some(task_view(&info, &framework.to_proto())),
@@ -143,21 +126,20 @@ impl SyntheticCluster {
             framework_id: framework.as_str().to_owned(),
             agent_id: agent_id(agent).as_str().to_owned(),
             tasks: vec![item],
-        }))
+        }));
     }
 
-    fn observe(&mut self, events: &mut Vec<Observed>) -> Option<f64> {
-        let count = events.len();
-        (count > 0).then(|| {
-            self.commit(Operation::Observe(Observe { events: std::mem::take(events) })) / count as f64
-        })
+    fn observe(&mut self, events: &mut Vec<Observed>) {
+        if !events.is_empty() {
+            self.commit(Operation::Observe(Observe { events: std::mem::take(events) }));
+        }
     }
 
-    /// Populates the registry and returns the cost of each kind of operation.
-    pub(crate) fn build(&mut self) -> ApplyTimes {
+    /// Populates the registry.
+    pub(crate) fn build(&mut self) {
         let size = self.size;
         self.commit(Operation::TakeLead(TakeLead { node_id: 1, ..Default::default() }));
-        let agents = (0..size.agents).map(|number| {
+        for number in 0..size.agents {
             let info = Some(agent_info(number));
             let boot_id = format!("3c1de3b0-7d4f-4a7e-8a4c-{number:012}");
             self.commit(Operation::AdmitAgent(AdmitAgent {
@@ -165,34 +147,35 @@ impl SyntheticCluster {
                 version: "0.1.0".to_owned(),
                 boot_id,
                 ip: "10.1.2.3".to_owned(),
-            }))
-        });
-        let agents: Vec<f64> = agents.collect();
-        let frameworks = (0..size.frameworks).map(|number| {
+            }));
+        }
+        for number in 0..size.frameworks {
             let mut info = testing::framework_info(&format!("framework-{number}"));
             info.id = Some(framework_id(number).to_proto());
             info.role = Some(format!("role-{}", number % 20));
-            self.commit(Operation::AdmitFramework(AdmitFramework { info: Some(info), ..Default::default() }))
-        });
-        let frameworks: Vec<f64> = frameworks.collect();
-        let mut launches = Vec::new();
+            self.commit(Operation::AdmitFramework(AdmitFramework { info: Some(info), ..Default::default() }));
+        }
+
         for index in 0..size.tasks_per_agent {
-            launches.extend((0..size.agents).map(|agent| self.launch(agent, index)));
+            for agent in 0..size.agents {
+                self.launch(agent, index);
+            }
         }
         assert_eq!(self.registry.tasks.len(), size.agents * size.tasks_per_agent, "every task must fit");
-        let (mut events, mut statuses) = (Vec::new(), Vec::new());
+
+        let mut events = Vec::new();
         for state in [TaskState::TaskStarting, TaskState::TaskRunning] {
             for agent in 0..size.agents {
                 for index in 0..size.tasks_per_agent {
                     let (framework, info) = task(size, agent, index);
                     events.push(observed(&framework, &info, state));
                     if events.len() == BATCH_SIZE {
-                        statuses.extend(self.observe(&mut events));
+                        self.observe(&mut events);
                     }
                 }
             }
         }
-        statuses.extend(self.observe(&mut events));
+        self.observe(&mut events);
         for agent in 0..size.agents {
             events.push(Observed {
                 observation: Some(Observation::Accepted(ObservedAccept {
@@ -202,52 +185,6 @@ impl SyntheticCluster {
             });
         }
         self.observe(&mut events);
-        vec![
-            ("AdmitAgent", agents),
-            ("AdmitFramework", frameworks),
-            ("Launch (one task)", launches),
-            ("Observe, per status", statuses),
-        ]
-    }
-
-    /// Finishes some tasks and launches replacements.
-    pub(crate) fn churn(&mut self) -> ApplyTimes {
-        let size = self.size;
-        let (mut ends, mut launches) = (Vec::new(), Vec::new());
-        let agents: Vec<usize> = (0..size.reregistering).map(|number| number * 37 % size.agents).collect();
-        let mut events = Vec::new();
-        for agent in agents.iter().copied() {
-            let (framework, info) = task(size, agent, 0);
-            events.push(observed(&framework, &info, TaskState::TaskFinished));
-            events.push(Observed {
-                observation: Some(Observation::Acknowledged(ObservedAcknowledgement {
-                    framework_id: framework.as_str().to_owned(),
-                    task_id: info.task_id.clone().unwrap_or_default().value().to_owned(),
-                    uuid: testing::uuid(TaskState::TaskFinished as u8),
-                })),
-            });
-            if events.len() >= BATCH_SIZE {
-                ends.extend(self.observe(&mut events));
-            }
-        }
-        ends.extend(self.observe(&mut events));
-        for agent in agents {
-            launches.push(self.launch(agent, 0));
-        }
-        let mut running = Vec::new();
-        for agent in (0..size.reregistering).map(|number| number * 37 % size.agents) {
-            let (framework, info) = task(size, agent, 0);
-            events.push(observed(&framework, &info, TaskState::TaskRunning));
-            if events.len() >= BATCH_SIZE {
-                running.extend(self.observe(&mut events));
-            }
-        }
-        running.extend(self.observe(&mut events));
-        vec![
-            ("Observe, per end or acknowledgement", ends),
-            ("Launch (one task)", launches),
-            ("Observe, per status", running),
-        ]
     }
 }
 

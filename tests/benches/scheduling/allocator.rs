@@ -14,7 +14,7 @@ use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 
 use crate::{Figure, Settings};
 
-pub(crate) const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
+const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
 /// Work budget of one slice, the same as the master's.
 const SLICE_BUDGET: usize = 80_000;
 const CYCLES: usize = 15;

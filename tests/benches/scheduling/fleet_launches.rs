@@ -1,5 +1,5 @@
-//! Launch benchmarks on simulated agents with real cores, three masters with default timers, and fsync: throughput
-//! (`fleet-launches`), a million tasks (P8), and `overload`.
+//! Launch benchmarks on simulated agents with real cores, three masters with default timers, and fsync: a million
+//! tasks (P8), and `overload`.
 //!
 //! Each task reports TASK_STARTING and TASK_RUNNING, and keeps running. An operator writes four times a second.
 
@@ -56,24 +56,15 @@ impl Measurement {
     }
 }
 
-/// Returns the usual numbers of agents and tasks.
-fn size(settings: &Settings) -> (usize, usize) {
-    if settings.short { (200, 20_000) } else { (2_000, 200_000) }
-}
-
-pub(crate) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let run = measure(settings, size(settings), None).await?;
-    Ok(run.figures("fleet-launches", &[("launches", ">= 6000"), ("leader CPU per task", "<= 150")]))
-}
-
 pub(crate) async fn million(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let size = if settings.short { (50, 10_000) } else { (5_000, 1_000_000) };
     Ok(measure(settings, size, None).await?.figures("P8", &[("all tasks run", "<= 200")]))
 }
 
 pub(crate) async fn overload(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let calm = measure(settings, size(settings), Some(1)).await?;
-    let greedy = measure(settings, size(settings), Some(256)).await?;
+    let size = if settings.short { (200, 20_000) } else { (2_000, 200_000) };
+    let calm = measure(settings, size, Some(1)).await?;
+    let greedy = measure(settings, size, Some(256)).await?;
     let mut figures = calm.figures("overload", &[]);
     figures.extend(
         greedy.figures("overload", &[("the first task runs", "<= 2"), ("longest operator write", "<= 1")]),

@@ -23,9 +23,9 @@ use super::fleet_launches;
 use crate::{Figure, Settings, cpu_time};
 use tepui_fleet::MAX_BATCH_CALLS;
 
-pub(crate) const AGENTS: usize = 20;
-pub(crate) const AGENT_RESOURCES: &str = "cpus:100000;mem:100000000";
-pub(crate) const TASKS_PER_ACCEPT: usize = 200;
+const AGENTS: usize = 20;
+const AGENT_RESOURCES: &str = "cpus:100000;mem:100000000";
+const TASKS_PER_ACCEPT: usize = 200;
 
 #[derive(Clone)]
 struct Agent {

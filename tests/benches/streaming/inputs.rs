@@ -88,10 +88,10 @@ pub(crate) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         let servers = server.address();
         let sink = format!("kind = 'kafka'\nbrokers = '{servers}'\ntopic = '{topic}'");
         let job = kafka_job(&format!("pass-{run}"), &servers, filter, &sink, root)?;
-        passed.push(streams::run(&cluster, &job).await?.0);
+        passed.push(streams::run(&cluster, &job).await?);
         let sink = format!("kind = 'files'\npath = '{}/counts-{run}'", root.display());
         let job = kafka_job(&format!("count-{run}"), &servers, count, &sink, root)?;
-        counted.push(streams::run(&cluster, &job).await?.0);
+        counted.push(streams::run(&cluster, &job).await?);
     }
     let pass_label = "messages of one Apache Kafka on the same host, half of them back there by transactions";
     let count_label = "such messages, counted by key in windows of 10 s, into CSV files";
@@ -131,7 +131,7 @@ async fn send(address: String, sender: u64, requests: u64) -> anyhow::Result<()>
     Ok(())
 }
 
-pub(super) async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
+async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
     eventually_within(WAIT_TIMEOUT * 5, "the last record", || async {
         let entry = client.state_get(name, REGISTER_KEY).await.ok()?;
         let register: Register = serde_json::from_slice(&entry.value.unwrap_or_default()).ok()?;

@@ -40,15 +40,6 @@ impl Baseline {
         })
     }
 
-    pub async fn count_changes(
-        &self,
-        cluster: &HostCluster,
-        id: &'static str,
-        load: &str,
-    ) -> anyhow::Result<Vec<Figure>> {
-        Ok(self.compare(&Self::take(cluster).await?, id, load).into())
-    }
-
     pub fn compare(&self, now: &Self, id: &'static str, load: &str) -> [Figure; 3] {
         let changes = self.find_changes(now);
         let counts = [

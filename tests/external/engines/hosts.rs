@@ -70,8 +70,5 @@ fn run(application: &'static Application) -> anyhow::Result<()> {
 
     let _scenario = SCENARIO_LOCK.blocking_lock();
     let _machine = MachineLock::shared()?;
-    run_in_site(Path::new(&executable()), async |site| {
-        engines::run(&site, application, &installations).await
-    })?;
-    Ok(())
+    run_in_site(Path::new(&executable()), async |site| engines::run(&site, application, &installations).await)
 }

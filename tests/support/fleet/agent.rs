@@ -173,15 +173,7 @@ impl SimulatedAgent {
                     Effect::Send(call) => self.send(call),
                     Effect::Reconnect { .. } => self.drop_link(),
                     Effect::Launch(launch) => {
-                        inputs.push(Input::Launched { task: launch.task.clone(), pid: 1 });
-                        if launch
-                            .info
-                            .command
-                            .is_some_and(|command| command.value() == crate::EXITING_COMMAND)
-                        {
-                            let exit = Exit::Status { status: 0, kill_requested: false };
-                            inputs.push(Input::Exited { task: launch.task, exit });
-                        }
+                        inputs.push(Input::Launched { task: launch.task, pid: 1 });
                     }
                     Effect::Kill { task, .. } => {
                         inputs.push(Input::Exited {

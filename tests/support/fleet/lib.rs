@@ -33,8 +33,6 @@ use self::agent::SimulatedAgent;
 
 /// Maximum number of calls that this build's masters accept in one request.
 pub const MAX_BATCH_CALLS: usize = 64;
-/// The command that succeeds at once. All others run until they are killed.
-pub const EXITING_COMMAND: &str = "exit 0";
 /// Timer resolution: a timer fires up to this much late.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 /// Number of timers to fire before yielding to the connections.

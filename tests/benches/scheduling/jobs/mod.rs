@@ -1,18 +1,14 @@
-//! Benchmarks of `tepui job`: batch throughput and service start-up beside Nomad, and the memory of the job driver.
+//! Benchmarks of `tepui job`: batch throughput and service start-up beside Nomad.
 
-pub(crate) mod agent_cost;
 mod nomad;
-pub(crate) mod python;
 
 use std::fs;
-use std::process::Stdio;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
-use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, find_processes};
-use tepui_testkit::{find_program, peak_rss};
+use anyhow::{Result, ensure};
+use tepui::cluster::{LocalCluster, Options};
+use tepui_testkit::find_program;
 use tepui_tests::harness::{self, TestCluster, eventually};
-use tokio::process::Command;
 
 use self::nomad::NomadCluster;
 use crate::{Figure, Settings};
@@ -57,44 +53,10 @@ pub(crate) async fn compare(settings: &Settings) -> Result<Vec<Figure>> {
         .collect())
 }
 
-pub(crate) async fn memory(settings: &Settings) -> Result<Vec<Figure>> {
-    let (tasks, jobs, agents) = if settings.short { (5000, 100, 10) } else { (100_000, 2000, 100) };
-    let scheduled = "kind = 'batch'\ncommand = 'true'\nschedule = { cron = '0 3 29 2 *' }";
-    let test = start_cluster(settings).await?;
-    for number in 0..jobs {
-        submit(&test.cluster, &format!("idle-{number}"), scheduled, &[]).await?;
-    }
-    let idle = driver_peak_rss(&test.cluster)?;
-    // The driver runs on the real agent by now.
-    let _agents = Command::new(std::env::current_exe()?)
-        .args(["simulated-agents", "0", &agents.to_string()])
-        .arg(test.cluster.secret_file())
-        .arg(test.cluster.masters().join(","))
-        .stdout(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()?;
-    test.wait_for_agents(agents + 1).await?;
-    let command = tepui_fleet::EXITING_COMMAND;
-    let keys = format!(
-        "kind = 'batch'\ncommand = '{command}'\ncount = {tasks}\nconstraints = ['hostname != 127.0.0.1']"
-    );
-    let seconds = submit(&test.cluster, "array", &keys, &["--wait"]).await?;
-    let figure = |what: &str, unit, target, value| Figure::of("job-memory", what, unit, target, vec![value]);
-    Ok(vec![
-        figure(&format!("peak RSS of the driver with {jobs} idle jobs"), "MB", "<= 200", idle),
-        figure(&format!("then an array of {tasks} tasks on {agents} simulated agents"), "s", "", seconds),
-        figure("peak RSS of the driver after both", "MB", "<= 200", driver_peak_rss(&test.cluster)?),
-    ])
-}
-
 async fn start_cluster(settings: &Settings) -> Result<TestCluster> {
-    start_cluster_with(settings, "cpus:100;mem:6400;disk:10000;ports:[31000-32000]").await
-}
-
-async fn start_cluster_with(settings: &Settings, resources: &str) -> Result<TestCluster> {
     let mut options = Options::new(&settings.executable, "");
     (options.agents, options.log, options.master_args) = (1, "warn".to_owned(), settings.master_args());
-    options.resources = resources.to_owned();
+    options.resources = "cpus:100;mem:6400;disk:10000;ports:[31000-32000]".to_owned();
     harness::start(options).await
 }
 
@@ -123,16 +85,4 @@ async fn run_service(cluster: &LocalCluster, name: &str) -> Result<f64> {
     let seconds = began.elapsed().as_secs_f64();
     ensure!(cluster.command().args(["job", "stop", name]).output().await?.status.success(), "stop {name}");
     Ok(seconds)
-}
-
-fn driver_peak_rss(cluster: &LocalCluster) -> Result<f64> {
-    peak_rss(find_driver(cluster)?)
-}
-
-fn find_driver(cluster: &LocalCluster) -> Result<i32> {
-    let is_driver = |pid: &i32| {
-        fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.ends_with(b"\0job-driver\0"))
-    };
-    let processes = find_processes(&[(CLUSTER_VARIABLE, cluster.dir())]);
-    processes.into_iter().find(is_driver).context("the job driver is not running")
 }

@@ -120,7 +120,7 @@ async fn measure_busy_phase(
     ));
     figures.extend(Figure::percentiles(ID, &format!("{load}: record to webhook"), ["", ""], latencies_ms));
     figures.extend(baseline.compare(&after, ID, &format!("beside {load}")));
-    figures.extend(cost.describe_load(ID, &load, ""));
+    figures.extend(cost.describe_load(ID, &load));
 
     // The peak counts the pages that the shims share with their zygote once for each task.
     let shared = Meter::start(cluster.servers.dir(), Memory::Proportional, MEMORY_PERIOD).stop();

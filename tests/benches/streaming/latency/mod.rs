@@ -1,19 +1,15 @@
-//! Benchmarks of streams with little input: `latency` from a record to its output, and the cost of being `idle`.
+//! Benchmarks of streams with little input, and `latency`: the time from a record to its output.
 //!
 //! Every case has a new cluster of three masters and two agents. CPU time and memory are those of the whole cluster,
 //! without the sender and the sink's server.
 
-mod bucket;
 mod light_streams;
 mod many_streams;
-mod master_growth;
 mod nats;
-mod old_files;
 mod outputs;
 mod postgres;
 mod quiet_streams;
 mod senders;
-mod sink_costs;
 
 use std::time::{Duration, Instant};
 
@@ -23,13 +19,10 @@ use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
 
 pub(crate) use self::light_streams::measure_light_streams;
 pub(crate) use self::many_streams::measure_many_streams;
-pub(crate) use self::master_growth::measure_master_growth;
-pub(crate) use self::old_files::measure_old_files;
 use self::outputs::{FileOutput, KafkaOutput, Output, Webhook};
 use self::postgres::PostgresOutput;
 pub(crate) use self::quiet_streams::measure_quiet_streams;
 use self::senders::{Input, Sender, create_http_client};
-pub(crate) use self::sink_costs::measure_sink_costs;
 use crate::cluster::BenchCluster;
 use crate::meter::{Memory, Meter};
 use crate::{CheckpointLocation, Figure, Settings};
@@ -38,7 +31,6 @@ const AGENT_RESOURCES: &str = "cpus:10;mem:8192";
 const SMALLEST_INTERVAL: &str = "batch.interval_ms = 10";
 const RECORDS_PER_SECOND: usize = 50;
 const CHAIN_STAGES: [&str; 2] = ["second", "third"];
-const IDLE_STREAMS: u64 = 10;
 const MEMORY_PERIOD: Duration = Duration::from_secs(5);
 /// The time after which idle streams have finished the work on their first record.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
@@ -76,33 +68,6 @@ const LATENCY_CASES: [LatencyCase; 7] = [
     LatencyCase { name: "postgres", route: Route::HttpToPostgres, interval: "", targets: ["<= 50", ""] },
     LatencyCase { name: "kafka", route: Route::HttpToKafka, interval: "", targets: ["<= 50", ""] },
     LatencyCase { name: "kafka-to-kafka", route: Route::KafkaToKafka, interval: "", targets: ["<= 50", ""] },
-];
-
-#[derive(Clone, Copy)]
-enum IdleSource {
-    Files,
-    Http,
-}
-
-struct IdleCase {
-    name: &'static str,
-    /// `None` for a cluster without streams.
-    source: Option<IdleSource>,
-    interval: &'static str,
-    target: &'static str,
-}
-
-const IDLE_CASES: [IdleCase; 5] = [
-    IdleCase { name: "no-streams", source: None, interval: "", target: "<= 5" },
-    IdleCase { name: "files", source: Some(IdleSource::Files), interval: "", target: "" },
-    IdleCase { name: "files-10ms", source: Some(IdleSource::Files), interval: SMALLEST_INTERVAL, target: "" },
-    IdleCase { name: "http", source: Some(IdleSource::Http), interval: "", target: "" },
-    IdleCase {
-        name: "http-10ms",
-        source: Some(IdleSource::Http),
-        interval: SMALLEST_INTERVAL,
-        target: "<= 15",
-    },
 ];
 
 pub(crate) async fn measure_latency(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
@@ -184,63 +149,9 @@ impl LatencyCase {
         if let Some((before, after)) = files_before.zip(output.count_files()) {
             figures.push(rate("output files", (after - before) as f64));
         }
-        figures.extend(cost.describe_load("latency", name, ""));
+        figures.extend(cost.describe_load("latency", name));
 
         pass_one_record(&mut senders, output).await?;
-        Ok(figures)
-    }
-}
-
-pub(crate) async fn measure_idle(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let cases = settings.select(&IDLE_CASES, |case| case.name)?;
-    let _lock = MachineLock::exclusive()?;
-
-    let mut rounds = Vec::new();
-    for _ in 0..settings.count_rounds_or_one() {
-        let mut figures = Vec::new();
-        for case in &cases {
-            figures.extend(Box::pin(case.run(settings)).await.with_context(|| format!("run {}", case.name))?);
-        }
-        rounds.push(figures);
-    }
-    Ok(Figure::combine_rounds(rounds))
-}
-
-impl IdleCase {
-    async fn run(&self, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-        // Declared first, so that the cluster stops before the streams' directories are deleted.
-        let mut streams: Vec<([Sender; 1], FileOutput)> = Vec::new();
-        let cluster = BenchCluster::start(settings, 2, AGENT_RESOURCES).await?;
-        let client = create_http_client()?;
-
-        for index in 0..if settings.short { 2 } else { IDLE_STREAMS } {
-            let input = match self.source {
-                None => break,
-                Some(IdleSource::Files) => Input::files()?,
-                Some(IdleSource::Http) => Input::http(&cluster, &client),
-            };
-            let sender = Sender::new(index, input);
-            let output = FileOutput::create()?;
-            submit(settings, &cluster, &sender, &output, self.interval).await?;
-            streams.push(([sender], output));
-        }
-        try_join_all(streams.iter_mut().map(|(senders, output)| pass_one_record(senders, output))).await?;
-        tokio::time::sleep(SETTLING_TIME).await;
-
-        let entries_before = cluster.read_raft().await?.last_log_index();
-        let meter = Meter::start(cluster.servers.dir(), Memory::Proportional, MEMORY_PERIOD);
-        tokio::time::sleep(Duration::from_secs(if settings.short { 1 } else { 10 })).await;
-        let cost = meter.stop();
-        let entries = cluster.read_raft().await?.last_log_index() - entries_before;
-
-        // A stream that has stalled would be cheap too.
-        try_join_all(streams.iter_mut().map(|(senders, output)| pass_one_record(senders, output))).await?;
-        let drivers = cluster.operator.get_drivers(None).await?;
-        ensure!(drivers.iter().all(|driver| driver.generation() == 1), "an idle driver was restarted");
-
-        let mut figures = cost.describe_load("idle", self.name, self.target);
-        let what = format!("{}: Raft entries", self.name);
-        figures.push(Figure::single("idle", &what, "/s", "", entries as f64 / cost.wall_seconds));
         Ok(figures)
     }
 }

@@ -22,7 +22,7 @@ const UNPRIVILEGED_ID: u32 = 65534;
 
 pub(super) struct PostgresOutput {
     url: String,
-    pub(super) client: Client,
+    client: Client,
     select_new: Statement,
     /// The rows are numbered as they are inserted, so a repeated record is a new row.
     last_row: i64,

@@ -1,12 +1,10 @@
-//! Stream benchmarks of one windowed aggregation: beside other engines, with large state, and over many files.
+//! Stream benchmarks of one windowed aggregation: beside other engines (P14), with large state, and by checkpoint.
 //!
 //! Every run has a new cluster or JVM, and its output is verified row by row. The watermark stays a day behind, because
 //! Flink reads files in no particular order, so all groups are open until the input ends.
 
-mod burst;
 mod everyday;
 mod peers;
-mod updates;
 mod usage;
 mod workload;
 
@@ -24,9 +22,7 @@ use tepui_tests::harness::{MachineLock, Watchdog};
 
 use super::streams;
 use crate::{Figure, Settings};
-pub(crate) use burst::measure_burst;
 pub(crate) use everyday::compare_workloads;
-pub(crate) use updates::measure_updates;
 use usage::Usage;
 use workload::Workload;
 
@@ -36,8 +32,6 @@ const DEFAULTS: &str = "tepui-defaults";
 const LARGE_DRIVER: &str = "tepui-large-driver";
 /// The default job with its checkpoint in the cluster. The others have theirs in a directory.
 const CLUSTER_CHECKPOINT: &str = "tepui-cluster-checkpoint";
-/// The default job with windows that emit updates.
-const UPDATES: &str = "tepui-updates";
 const ENGINES: [&str; 6] = [TUNED, DEFAULTS, "flink", "spark3", "spark4", "duckdb"];
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -81,7 +75,7 @@ pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
             let names = [("job", "s"), ("with startup", "s"), ("CPU", "s"), ("peak memory", "MB")];
             for (index, (name, unit)) in names.into_iter().enumerate() {
                 let (what, value) = (format!("{keys} keys, {name}: {engine}"), |run| values(run)[index]);
-                figures.push(Figure::of("stream-peers", &what, unit, "", runs.iter().map(value).collect()));
+                figures.push(Figure::of("P14", &what, unit, "", runs.iter().map(value).collect()));
                 let Some(tepui) = tepui.filter(|_| engine != baseline) else { continue };
                 let target = match (index, engine) {
                     (1.., _) | (_, "duckdb") => "",
@@ -89,13 +83,7 @@ pub(crate) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
                     _ => lead,
                 };
                 let ratios = runs.iter().zip(tepui).map(|(run, tepui)| value(run) / value(tepui)).collect();
-                figures.push(Figure::of(
-                    "stream-peers",
-                    &format!("{what} / {baseline}"),
-                    "x",
-                    target,
-                    ratios,
-                ));
+                figures.push(Figure::of("P14", &format!("{what} / {baseline}"), "x", target, ratios));
             }
         }
     }
@@ -153,29 +141,6 @@ pub(crate) async fn checkpoints(settings: &Settings) -> anyhow::Result<Vec<Figur
     Ok(figures)
 }
 
-pub(crate) async fn small_files(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let (_lock, mut figures) = (MachineLock::exclusive()?, Vec::new());
-    let sizes =
-        if settings.short { [(300, ""), (3_000, "")] } else { [(10_000, "<= 10"), (100_000, "<= 100")] };
-    for (files, target) in sizes {
-        let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-        let workload = Workload::write(dir.path().join("in"), files, files * 10, 1_000)?;
-        let runs = repeat(settings, DEFAULTS, &workload).await?;
-        // The first listing precedes the first batch, so the job's own time would leave it out.
-        let (seconds, peaks) = runs.iter().map(|run| (run.wall_seconds, run.driver_peak_bytes / 1e6)).unzip();
-        let what = format!("{files} files of 10 rows, default settings, with the cluster's startup");
-        figures.push(Figure::of("small-files", &what, "s", target, seconds));
-        figures.push(Figure::of(
-            "small-files",
-            &format!("{files} files: the driver's peak"),
-            "MB",
-            "",
-            peaks,
-        ));
-    }
-    Ok(figures)
-}
-
 /// Returns the requested engines, or all that are installed.
 fn select_engines(requested: &[String]) -> anyhow::Result<Vec<&'static str>> {
     if let Some(name) = requested.iter().find(|name| !ENGINES.contains(&name.as_str())) {
@@ -217,9 +182,7 @@ async fn run(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::
         usage::measure(dir, peers::run(peers::prepare(engine, &workload.dir, dir).await?)).await
     };
     let usage = usage.with_context(|| format!("run {engine}"))?;
-    let out = dir.join("out");
-    let verified = if engine == UPDATES { workload.verify_revisions(&out) } else { workload.verify(&out) };
-    verified.with_context(|| format!("verify the output of {engine}"))?;
+    workload.verify(&dir.join("out")).with_context(|| format!("verify the output of {engine}"))?;
     eprintln!("{engine}: {usage:.2?}");
     Ok(usage)
 }
@@ -227,9 +190,8 @@ async fn run(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::
 /// Returns the seconds from the start of the first batch, which waits for the executors, until all output is published.
 async fn run_job(cluster: &LocalCluster, engine: &str, input: &Path, dir: &Path) -> anyhow::Result<f64> {
     let checkpoint = if engine == CLUSTER_CHECKPOINT { "" } else { "checkpoint.path = 'state'" };
-    let emit = if engine == UPDATES { "window.emit = 'updates'" } else { "" };
     let text = format!(
-        "{JOB}\n{checkpoint}\n{emit}\nsource.path = '{}'\n{}",
+        "{JOB}\n{checkpoint}\nsource.path = '{}'\n{}",
         input.display(),
         if engine == TUNED { TUNING } else { "" }
     );

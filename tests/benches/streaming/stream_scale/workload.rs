@@ -41,13 +41,6 @@ impl Workload {
         Ok(Self { dir, expected })
     }
 
-    /// Writes a further file, whose row differs from the first row of every other file.
-    pub(super) fn add_file_with_one_row(&mut self, name: &str) -> anyhow::Result<()> {
-        fs::write(self.dir.join(name), format!("{HEADER}\n-1,key-0,0,{START_MS}\n"))?;
-        self.expected[0].0 += 1;
-        Ok(())
-    }
-
     /// Checks that the files below `output` hold every expected row once, and no other.
     pub(super) fn verify(&self, output: &Path) -> anyhow::Result<()> {
         let mut missing = self.expected.clone();
@@ -55,20 +48,6 @@ impl Workload {
 
         let missing = missing.iter().filter(|group| group.0 > 0).count();
         anyhow::ensure!(missing == 0, "the output lacks {missing} rows");
-        Ok(())
-    }
-
-    /// Checks that the last revision of each group below `output`, which has the greatest count, is its expected row.
-    pub(super) fn verify_revisions(&self, output: &Path) -> anyhow::Result<()> {
-        let mut latest = vec![(0, 0); self.expected.len()];
-        check_rows(output, |index, found| {
-            let Some(group) = latest.get_mut(index) else { return false };
-            *group = found.max(*group);
-            true
-        })?;
-
-        let wrong = latest.iter().zip(&self.expected).filter(|(found, expected)| found != expected).count();
-        anyhow::ensure!(wrong == 0, "the last revisions of {wrong} groups are wrong");
         Ok(())
     }
 }

@@ -14,17 +14,17 @@ pub(super) struct Startup {
 
 /// The time from a cut to the output of a record that was created after it. The parts add up to the whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Gap {
-    pub whole: Duration,
+pub(super) struct Gap {
+    whole: Duration,
     /// Waiting for Spark's lease.
-    pub lease: Duration,
+    lease: Duration,
     /// The rest of the time until the first replacement is placed.
-    pub detection: Duration,
+    detection: Duration,
     /// Until the replacements run, including the time that a new driver needs to place a worker.
-    pub launch: Duration,
-    pub jvm_start: Duration,
+    launch: Duration,
+    jvm_start: Duration,
     /// The engine's own recovery, and that of its source and storage.
-    pub recovery: Duration,
+    recovery: Duration,
 }
 
 impl Gap {
@@ -53,11 +53,7 @@ impl Gap {
         gap
     }
 
-    pub fn added_by_tepui(&self) -> Duration {
-        self.detection + self.launch
-    }
-
-    pub fn list_parts(&self) -> [(&'static str, Duration); 6] {
+    fn list_parts(&self) -> [(&'static str, Duration); 6] {
         [
             ("whole gap", self.whole),
             ("lease", self.lease),

@@ -1,5 +1,5 @@
 //! Spark and Flink on separate hosts: a submitter without root runs a stream through a power cut of the leader's host
-//! and one of the driver's, and its output is recounted. The tests and the benchmark share this code.
+//! and one of the driver's, and its output is recounted.
 //!
 //! What the user types is in `scripts/`, which is read at run time.
 
@@ -9,8 +9,7 @@ mod scenario;
 
 use std::path::PathBuf;
 
-pub use gap::Gap;
-pub use scenario::{Gaps, HostFault, run, run_with_fault};
+pub use scenario::{HostFault, run, run_with_fault};
 use tepui_testkit::{Prerequisite, require, require_found};
 
 const SCRIPTS_DIR: &str = "tests/campaigns/hosts/stack/engines/scripts";

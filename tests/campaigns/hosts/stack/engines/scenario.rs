@@ -45,12 +45,6 @@ pub enum HostFault {
     BlackHole,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct Gaps {
-    pub leader: Gap,
-    pub driver: Gap,
-}
-
 /// Runs an application through both cuts, and prints a line for each step.
 ///
 /// # Errors
@@ -59,7 +53,7 @@ pub async fn run(
     site: &Arc<Site>,
     application: &'static Application,
     installations: &Installations,
-) -> anyhow::Result<Gaps> {
+) -> anyhow::Result<()> {
     let mut scenario = Box::pin(Scenario::deploy(site, application, installations, false)).await?;
     let outcome = Box::pin(scenario.run()).await;
     outcome.with_context(|| scenario.cluster.describe())
@@ -132,19 +126,19 @@ impl Scenario {
         Ok(())
     }
 
-    async fn run(&mut self) -> anyhow::Result<Gaps> {
+    async fn run(&mut self) -> anyhow::Result<()> {
         self.start_services().await?;
         self.submit().await?;
 
-        let leader = self.cut_leader().await?;
+        self.cut_leader().await?;
         self.cluster.hosts[LEADER_HOST].power_on()?;
         self.cluster.wait_until_healthy().await?;
         self.run_step("wait_for_services").await?;
         self.wait_for_workers().await?;
 
-        let driver = self.break_driver_host(HostFault::PowerCut).await?;
+        self.break_driver_host(HostFault::PowerCut).await?;
         self.recount().await?;
-        Ok(Gaps { leader, driver })
+        Ok(())
     }
 
     async fn run_with_fault(&mut self, fault: HostFault) -> anyhow::Result<()> {
@@ -219,7 +213,7 @@ impl Scenario {
         self.wait_for_new_output().await
     }
 
-    async fn cut_leader(&mut self) -> anyhow::Result<Gap> {
+    async fn cut_leader(&mut self) -> anyhow::Result<()> {
         self.offer_only(&[DRIVER_HOST, LEADER_HOST]).await?;
         self.move_leader(LEADER_HOST).await?;
         let driver = self.find_driver().await?;
@@ -230,17 +224,17 @@ impl Scenario {
         anyhow::ensure!(self.find_driver().await?.task_id == driver.task_id, "the driver was restarted");
 
         self.offer_only(&ALL_HOSTS).await?;
-        Ok(gap)
+        Ok(())
     }
 
-    async fn break_driver_host(&mut self, fault: HostFault) -> anyhow::Result<Gap> {
+    async fn break_driver_host(&mut self, fault: HostFault) -> anyhow::Result<()> {
         self.move_leader(STABLE_HOST).await?;
         let driver = self.find_driver().await?;
         anyhow::ensure!(self.find_host(&driver) == Some(DRIVER_HOST), "the driver has moved: {driver:?}");
 
         let gap = self.break_host(DRIVER_HOST, fault).await?;
         self.report(&format!("{fault:?} on the driver's host: {gap}"));
-        Ok(gap)
+        Ok(())
     }
 
     /// Breaks a host, and follows the replacements until the stream has resumed.
