@@ -62,6 +62,8 @@ jobs:
         part: ${{ fromJSON(needs.rotation.outputs.parts) }}
     env:
       PART: ${{ matrix.part }}
+      # At full size, the part `scale` needs more memory than a hosted machine has.
+      SCALE_FLAGS: --short
     steps:
       - uses: actions/checkout@v4
         with:
