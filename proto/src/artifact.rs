@@ -69,7 +69,7 @@ impl ArtifactId {
     pub fn sign(self, cluster_secret: &str) -> String {
         // The input has a fixed length, which rules out length extension.
         let key = Sha256::new().chain_update(TOKEN_HEADER).chain_update(cluster_secret).finalize();
-        format!("{:x}", Sha256::new().chain_update(key).chain_update(self.0).finalize())
+        hex::encode(Sha256::new().chain_update(key).chain_update(self.0).finalize())
     }
 }
 

@@ -181,7 +181,7 @@ mod tests {
         /// Stores a blob, and returns its descriptor.
         fn put(&self, media_type: &str, content: impl ToString) -> Value {
             let content = content.to_string();
-            let digest = format!("{:x}", Sha256::digest(&content));
+            let digest = hex::encode(Sha256::digest(&content));
             fs::write(self.0.path().join("blobs/sha256").join(&digest), &content).unwrap();
             json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": content.len() })
         }

@@ -50,7 +50,7 @@ pub fn format_token(parent: &str, task_id: &str, secret: &str) -> String {
 
 /// Returns the value of [`DIGEST_LABEL`] for a token.
 pub fn digest_token(token: &str) -> String {
-    format!("{:x}", Sha256::digest(token))
+    hex::encode(Sha256::digest(token))
 }
 
 /// Returns the name that a token states, if it has the form of a child driver's.

@@ -39,7 +39,7 @@ fn derive_numbered_name(principal: Option<&str>, role: &str, number: usize) -> S
     // A role contains no space.
     let padding = " ".repeat(number);
     let digest = Sha256::digest(format!("{}:{principal}{role}{padding}", principal.len()));
-    let suffix = format!("{digest:x}").chars().take(16).collect();
+    let suffix = hex::encode(&digest[..8]);
 
     let mut parts = vec![NAME_PREFIX.to_owned(), shorten(principal), shorten(role), suffix];
     parts.retain(|part| !part.is_empty());

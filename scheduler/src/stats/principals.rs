@@ -79,7 +79,7 @@ impl PrincipalStats {
 /// Truncates and escapes a principal. If that changes it, a digest keeps it distinct from others.
 fn to_metric_name(principal: &str) -> String {
     let name = escape_control(&truncate(principal, MAX_NAME_BYTES)).into_owned();
-    if name == principal { name } else { format!("{name}~{:.16x}", Sha256::digest(principal)) }
+    if name == principal { name } else { format!("{name}~{}", hex::encode(&Sha256::digest(principal)[..8])) }
 }
 
 fn active_principals(registry: &Registry) -> BTreeSet<&str> {

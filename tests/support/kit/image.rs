@@ -33,7 +33,7 @@ impl Blob {
 
 /// Returns `sha256:HEX`.
 pub fn digest(data: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(data))
+    format!("sha256:{}", hex::encode(Sha256::digest(data)))
 }
 
 #[derive(Clone)]

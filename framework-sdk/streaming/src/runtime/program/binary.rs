@@ -1,7 +1,8 @@
 //! Distribution of a user program: agents fetch it into the driver and executor sandboxes and verify its checksum.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufRead, BufReader};
+use std::path::Path;
 
 use anyhow::Context;
 use sha2::{Digest, Sha256};
@@ -24,10 +25,24 @@ pub(crate) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
         return Ok(address);
     }
 
+    let digest = hash_file(&executable).with_context(|| format!("read {}", executable.display()))?;
+    Ok(format!("{address}{DIGEST_PREFIX}{digest}"))
+}
+
+/// Returns the SHA-256 of a file, in hexadecimal.
+fn hash_file(path: &Path) -> io::Result<String> {
+    let mut reader = BufReader::new(File::open(path)?);
     let mut digest = Sha256::new();
-    let read = File::open(&executable).and_then(|mut file| io::copy(&mut file, &mut digest));
-    read.with_context(|| format!("read {}", executable.display()))?;
-    Ok(format!("{address}{DIGEST_PREFIX}{}", hex::encode(digest.finalize())))
+    loop {
+        let chunk = reader.fill_buf()?;
+        if chunk.is_empty() {
+            return Ok(hex::encode(digest.finalize()));
+        }
+
+        let length = chunk.len();
+        digest.update(chunk);
+        reader.consume(length);
+    }
 }
 
 fn has_checksum(uri: &str) -> bool {
