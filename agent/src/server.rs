@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use rand::RngCore;
+use rand::Rng;
 use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Input};
 use tepui_http::critical::CriticalTasks;

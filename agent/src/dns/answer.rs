@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::opt::EdnsCode;
 use hickory_proto::rr::rdata::{A, AAAA, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use tepui_proto::dns::TOP_LEVEL_DOMAIN;
 
@@ -100,7 +100,7 @@ impl DnsQuery {
     }
 
     /// Answers from the zone. A negative response has no SOA record, so resolvers do not cache it (RFC 2308).
-    pub(super) fn answer(&self, zone: &Zone, name: &str, rng: &mut impl Rng) -> Vec<u8> {
+    pub(super) fn answer(&self, zone: &Zone, name: &str, rng: &mut impl RngExt) -> Vec<u8> {
         if !matches!(self.question.query_class, DNSClass::IN | DNSClass::ANY) {
             return self.fail(ResponseCode::Refused);
         }
@@ -145,7 +145,7 @@ impl DnsQuery {
         (is_response && has_question).then_some(header)
     }
 
-    fn add_addresses(&self, response: &mut Message, mut addresses: Vec<IpAddr>, rng: &mut impl Rng) {
+    fn add_addresses(&self, response: &mut Message, mut addresses: Vec<IpAddr>, rng: &mut impl RngExt) {
         addresses
             .retain(|address| self.wants(if address.is_ipv4() { RecordType::A } else { RecordType::AAAA }));
         addresses.shuffle(rng);
@@ -154,7 +154,7 @@ impl DnsQuery {
         response.answers.extend(chosen.map(|address| self.to_record(to_address_data(address))));
     }
 
-    fn add_targets(&self, response: &mut Message, mut targets: Vec<PortTarget>, rng: &mut impl Rng) {
+    fn add_targets(&self, response: &mut Message, mut targets: Vec<PortTarget>, rng: &mut impl RngExt) {
         if !self.wants(RecordType::SRV) {
             return;
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 use reqwest::{Method, StatusCode};
 use tepui_backoff::Backoff;
 use tepui_proto::dns::zone::{MAX_WAIT_SECS, PATH, VERSION_PARAMETER, ZoneUpdate};

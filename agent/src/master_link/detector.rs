@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use reqwest::header::ACCEPT;
 use reqwest::{Method, StatusCode};
 use tepui_backoff::Backoff;

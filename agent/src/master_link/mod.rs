@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tepui_backoff::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -105,7 +105,7 @@ impl ArtifactStore {
             let ids = missing.borrow_and_update().clone();
             reported.retain(|id| ids.binary_search(id).is_ok());
 
-            let chosen: Vec<_> = ids.choose_multiple(&mut rand::rng(), MAX_REPAIRS).copied().collect();
+            let chosen: Vec<_> = ids.sample(&mut rand::rng(), MAX_REPAIRS).copied().collect();
             for id in chosen {
                 if let Err(error) = self.ensure_copy(id, None).await
                     && reported.insert(id)

@@ -83,7 +83,7 @@ fn agree(first_ms: i64, second_ms: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

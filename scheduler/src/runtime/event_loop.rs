@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use tepui_proto::tepui::agent_link::call::Type;
 use tepui_raft_store::{Lead, Leadership, NodeId};
 use tepui_scheduler_core::registry::Receipt;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// One fault. A follower is identified by its index among the non-leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,7 +87,7 @@ pub(super) struct FaultScope {
 
 impl Fault {
     /// Picks a random fault, weighted toward faults of the leader and the driver.
-    pub(super) fn random(rng: &mut impl Rng, scope: FaultScope) -> Self {
+    pub(super) fn random(rng: &mut impl RngExt, scope: FaultScope) -> Self {
         let mut span = |min: u64, max: u64| Duration::from_millis(rng.random_range(min..=max));
         let (pause, downtime, cut, long) =
             (span(500, 3_000), span(50, 1_000), span(500, 4_000), span(2_000, 6_000));

@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::{LinkFault, NetworkFaults, Site, between, links, sites};
 use super::run::Campaign;

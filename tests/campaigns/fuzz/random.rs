@@ -1,7 +1,7 @@
 //! Seeded random value generator, biased toward the edge cases that decoders most often get wrong.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Random number generator. The same seed gives the same sequence.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_agent::FAIL_POINTS;
 use tepui_proto::v1;
 use tepui_scheduler_testing::{launch, launch_group, resources};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
-use rand::Rng;
+use rand::RngExt;
 use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Config, Effect, Exit, Input, LogEvent, Now};
 use tepui_proto::tepui::agent_link::{Call, call::Type};

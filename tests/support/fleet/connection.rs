@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::client::{Builder, Connection, SendRequest};
 use hyper::Request;
-use rand::Rng;
+use rand::RngExt;
 use tepui_proto::MediaType;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;

@@ -132,7 +132,7 @@ fn measure_intact(bytes: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use tepui_agent_core::checkpoint::{Accepted, FORMAT, Registered, Resources, State};
     use tepui_proto::v1;
 

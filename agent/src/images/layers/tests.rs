@@ -7,7 +7,7 @@ use std::process::Command;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tepui_testkit::image::{Compression, Layer, TestImage};
 use tepui_testkit::{Prerequisite, require, require_ci_tier};
@@ -164,7 +164,7 @@ fn archives_of_other_tools_are_read() {
 fn generate(rng: &mut StdRng, mut layer: Layer, dir: &str, linkable: &mut Vec<String>) -> Layer {
     let names = ["a", "b", "c", "é\n d", ".wh.a", ".wh.b", ".wh..wh..opq"];
     let count = rng.random_range(1..=5);
-    for name in names.choose_multiple(rng, count) {
+    for name in names.sample(rng, count) {
         let (path, kind) = (format!("{dir}/{name}"), rng.random_range(0..12));
         if name.starts_with(".wh.") {
             layer = layer.file(&path, "");

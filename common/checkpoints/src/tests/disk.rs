@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::rc::Rc;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::local::Disk;
 
@@ -83,7 +83,7 @@ impl DiskState {
 }
 
 impl SimulatedDisk {
-    pub(super) fn cut_power(&self, rng: &mut impl Rng) {
+    pub(super) fn cut_power(&self, rng: &mut impl RngExt) {
         let state = &mut *self.0.borrow_mut();
         for change in state.unsynced.drain(..).filter(|_| rng.random()) {
             change.apply(&mut state.durable_entries);
@@ -129,7 +129,7 @@ impl SimulatedDisk {
         self.0.borrow().entries.keys().filter(|path| path.matches('/').count() == 2).cloned().collect()
     }
 
-    pub(super) fn corrupt(&self, path: &str, rng: &mut impl Rng) {
+    pub(super) fn corrupt(&self, path: &str, rng: &mut impl RngExt) {
         let mut state = self.0.borrow_mut();
         let Ok(inode) = state.find(path) else { return };
         let content = &mut state.inodes[inode].content;

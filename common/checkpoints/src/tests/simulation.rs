@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::master::{CommittedState, SimulatedMaster};
 use crate::local::{CheckpointLimits, GARBAGE_GRACE, LocalStore, WriteOrigin};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use serde::Serialize;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator::{Call, Response, call, response::state_cas};

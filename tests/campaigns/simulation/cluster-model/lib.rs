@@ -45,7 +45,7 @@ mod world;
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub use campaign::{CampaignOutcome, Plan, campaign, run};
 pub use checks::invariants::Violation;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_streaming::driver::{EngineError, Point, Probe, Stopped};
 use tepui_streaming::local::{self, MemoryRegister};
 use tepui_streaming::{Disk, Job};

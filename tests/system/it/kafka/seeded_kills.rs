@@ -13,7 +13,7 @@ use anyhow::Context;
 use nix::sys::signal::Signal::SIGKILL;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_streaming::Job;
 use tepui_streaming::testing::{Apache, Broker, Postgres, seeds};
 use tepui_testkit::{Prerequisite, recount_lines, require, scale};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use nix::sys::signal::Signal::SIGKILL;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_proto::resources::Resources;
 use tepui_proto::stream_scaling::{ScalingReason, StreamScaling};
 use tepui_sdk::v1;

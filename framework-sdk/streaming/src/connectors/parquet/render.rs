@@ -325,7 +325,7 @@ fn write_time_of_day(ticks: i128, digits: u32, out: &mut Vec<u8>) -> io::Result<
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -168,7 +168,7 @@ fn read_buckets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Bucket
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tepui_testkit::Wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -323,7 +323,7 @@ mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

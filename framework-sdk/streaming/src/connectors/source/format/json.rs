@@ -366,7 +366,7 @@ impl<'a> Visitor<'_> for MemberLookup<'a> {
 mod tests {
     use rand::rngs::SmallRng;
     use rand::seq::IndexedRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

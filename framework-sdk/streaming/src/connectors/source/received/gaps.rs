@@ -127,7 +127,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::super::dedup::WalCursor;
     use super::*;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::{CommitProtocol, Proposal, Rejection, StoredVersion, WriteResponse};
 use super::{FILE, make_plan, new_state, run_slots};

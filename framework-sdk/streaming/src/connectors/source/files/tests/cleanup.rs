@@ -1,7 +1,7 @@
 //! Source cleanup: what is removed and when, with crashes, deposed drivers and restores.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::storage::conditions::Conditions;

@@ -1,7 +1,7 @@
 //! File identity: files that are replaced, renamed, rotated, compressed or copied while a job reads them.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::connectors::source::files::reconcile::ALWAYS_VERIFIED_BYTES;

@@ -1,7 +1,7 @@
 //! Reading the planned ranges of compressed files.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::connectors::source::files::FileRangeReader;

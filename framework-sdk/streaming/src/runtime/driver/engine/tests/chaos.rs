@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex};
 
 use krafka::Record;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_testkit::{EACH_ONCE, Prerequisite, recount_lines, require, scale};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@
 use std::fs;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::connectors::source::format::tests::gzip;
 use crate::runtime::driver::engine::tests::engine::{Fixture, FnProbe, records, write};

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_with_faults};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use krafka::Record;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_testkit::Wait;
 use tokio::time::{Instant, sleep};
 

@@ -11,7 +11,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tepui_std_ext::clock::unix_time_ms;

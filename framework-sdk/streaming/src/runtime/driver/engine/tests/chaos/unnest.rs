@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Scenario, SeedReport, SinkKind, assert_exactly_once, run_concurrently, run_with_faults};
 use crate::language::job::Job;

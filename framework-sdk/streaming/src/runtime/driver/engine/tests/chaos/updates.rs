@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::language::job::Job;
 use crate::runtime::driver::NoProbe;

@@ -4,7 +4,7 @@
 //! time. DuckDB gets a plain query that spells out their definitions, and casts where its types differ.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::duckdb::Query;
 

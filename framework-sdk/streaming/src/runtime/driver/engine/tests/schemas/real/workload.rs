@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use krafka::admin::CreatePartitionsOptions;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tepui_testkit::eventually_within;
 
 use super::*;
