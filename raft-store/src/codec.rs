@@ -58,7 +58,7 @@ fn checksum(location: u64, body: &[u8]) -> u32 {
 
 /// Encodes one of this crate's structs. They have no field whose encoding can fail.
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("encoding a record cannot fail")
+    postcard::to_vec(value).expect("encoding a record cannot fail")
 }
 
 /// Decodes one of this crate's structs. Trailing bytes are an error.

@@ -120,8 +120,12 @@ mod tests {
             let mut found = vec![9];
             deduplicator.write_key(&[text.clone(), Value::Null, day.clone()], -7, &mut found);
 
-            let values = postcard::to_stdvec(&vec![Value::Decimal(86_400_000_000), text]).unwrap();
-            assert_eq!(found, postcard::to_extend(&(values, -7i64), vec![9]).unwrap(), "{length}");
+            let values = postcard::to_vec(&vec![Value::Decimal(86_400_000_000), text]).unwrap();
+            assert_eq!(
+                found,
+                postcard::serialize_with_flavor(&(values, -7i64), vec![9]).unwrap(),
+                "{length}"
+            );
         }
     }
 }

@@ -93,7 +93,8 @@ impl Sorter {
         }
 
         let values: Vec<&Value> = self.outputs.iter().map(|index| &row[*index]).collect();
-        let values = postcard::to_extend(&values, Vec::with_capacity(64)).expect("values always serialize");
+        let values = postcard::serialize_with_flavor(&values, Vec::with_capacity(64))
+            .expect("values always serialize");
         buffer.push(PackedRow { key: key.as_slice().into(), values: values.as_slice().into() });
     }
 
@@ -236,7 +237,7 @@ mod tests {
             for slot in rows.chunks(slot_rows) {
                 let mut delta = sorter.new_buffer();
                 slot.iter().for_each(|row| sorter.add(&mut delta, row));
-                state.merge(postcard::from_bytes(&postcard::to_extend(&delta, Vec::new()).unwrap()).unwrap());
+                state.merge(postcard::from_bytes(&postcard::to_vec(&delta).unwrap()).unwrap());
                 prop_assert!(limit.is_none_or(|limit| state.rows.len() as u64 <= 2 * (limit + offset)));
             }
 

@@ -297,7 +297,7 @@ mod stored_resources {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_extend(value, vec![FORMAT]).expect("records hold only sized collections").into()
+    postcard::serialize_with_flavor(value, vec![FORMAT]).expect("records hold only sized collections").into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RecordDefect> {

@@ -54,7 +54,7 @@ impl ColumnBuffers {
                 }
                 _ => {
                     buffer.push(VALUE_TAG);
-                    postcard::to_io(value, buffer).expect("a value always serializes into memory");
+                    postcard::to_extend(value, buffer).expect("a value always serializes into memory");
                 }
             }
         }

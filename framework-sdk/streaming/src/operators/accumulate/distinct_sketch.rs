@@ -186,7 +186,7 @@ mod tests {
     fn an_invalid_sketch_is_not_read() {
         use DistinctSketch::{Hashes, Registers};
         for sketch in [Hashes(vec![2, 2]), Registers(vec![1]), Registers(vec![MAX_RANK + 1; REGISTERS])] {
-            assert!(postcard::from_bytes::<DistinctSketch>(&postcard::to_stdvec(&sketch).unwrap()).is_err());
+            assert!(postcard::from_bytes::<DistinctSketch>(&postcard::to_vec(&sketch).unwrap()).is_err());
         }
     }
 }

@@ -179,7 +179,7 @@ mod tests {
         ) {
             let values: Vec<Value> = values.into_iter().filter_map(Value::float).collect();
             let (head, tail) = values.split_at(cut.min(values.len()));
-            let stored = postcard::to_extend(&collect(head.to_vec()), Vec::new()).unwrap();
+            let stored = postcard::to_vec(&collect(head.to_vec())).unwrap();
             let mut merged = collect(tail.to_vec());
             merged.merge(&postcard::from_bytes(&stored).unwrap()).unwrap();
             prop_assert_eq!(merged, collect(values));

@@ -101,7 +101,7 @@ mod tests {
         for (time, row) in &rows {
             pack_row(*time, row, &mut packed);
         }
-        assert_eq!(packed, postcard::to_stdvec(&rows).unwrap());
+        assert_eq!(packed, postcard::to_vec(&rows).unwrap());
         assert_eq!(RowReader::count_rows(&packed), Some(2));
         assert_eq!(RowReader::count_rows(&packed[..packed.len() - 1]), None);
 

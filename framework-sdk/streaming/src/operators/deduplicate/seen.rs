@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     fn encode(keys: &[(Vec<u8>, i64)]) -> Vec<u8> {
-        keys.iter().flat_map(|key| postcard::to_stdvec(key).unwrap()).collect()
+        keys.iter().flat_map(|key| postcard::to_vec(key).unwrap()).collect()
     }
 
     fn deduplicate(table: &mut SeenKeys, keys: &[(Vec<u8>, i64)]) -> Vec<usize> {

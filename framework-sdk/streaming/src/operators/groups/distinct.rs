@@ -250,7 +250,7 @@ mod tests {
                     0 => values.iter().for_each(|value| set.insert(value)),
                     1 => set.merge(&values.into()),
                     _ => {
-                        let stored = postcard::to_extend(&BTreeSet::from_iter(values), Vec::new()).unwrap();
+                        let stored = postcard::to_vec(&BTreeSet::from_iter(values)).unwrap();
                         set.merge_stored(&mut Reader(&stored)).unwrap();
                     }
                 }

@@ -263,7 +263,7 @@ mod tests {
         ] {
             let mut bytes = Vec::new();
             write_value(&value, &mut bytes);
-            assert_eq!((bytes[0], &bytes), (tag, &postcard::to_stdvec(&value).unwrap()));
+            assert_eq!((bytes[0], &bytes), (tag, &postcard::to_vec(&value).unwrap()));
 
             let mut read = Value::Null;
             Reader(&bytes).read_value().unwrap().assign_to(&mut read);

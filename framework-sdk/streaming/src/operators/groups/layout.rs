@@ -371,7 +371,7 @@ fn write_external(accumulator: &Accumulator, out: &mut Vec<u8>) {
         out.push(DISTINCT_TAG);
         return values.write(out);
     }
-    *out = postcard::to_extend(accumulator, std::mem::take(out)).expect("accumulators always serialize");
+    postcard::to_extend(accumulator, out).expect("accumulators always serialize");
 }
 
 /// Checks what follows the tag of an accumulator like `kind`, and returns the rest.

@@ -29,7 +29,8 @@ impl TopRows {
     pub(crate) fn add<'a>(&mut self, key: &[u8], values: impl Iterator<Item = &'a Value>) {
         let Some(position) = self.find_position(key) else { return };
         let values: Vec<&Value> = values.collect();
-        let values = postcard::to_extend(&values, Vec::with_capacity(64)).expect("values always serialize");
+        let values = postcard::serialize_with_flavor(&values, Vec::with_capacity(64))
+            .expect("values always serialize");
         self.insert(position, PackedRow { key: key.into(), values: values.as_slice().into() });
     }
 
@@ -159,7 +160,7 @@ mod tests {
         ranker.add(&mut top, &[Value::Null, Value::Bool(true), Value::Int(7)], 1280);
 
         let accumulator = Accumulator::TopRows(Box::new(top));
-        assert_eq!(postcard::to_stdvec(&accumulator).unwrap(), STORED);
+        assert_eq!(postcard::to_vec(&accumulator).unwrap(), STORED);
         assert_eq!(postcard::from_bytes::<Accumulator>(&STORED).unwrap(), accumulator);
     }
 
@@ -178,7 +179,7 @@ mod tests {
                 slot.iter().for_each(|(key, id)| delta.add(&[*key], std::iter::once(id)));
 
                 let before = state.clone();
-                let is_changed = state.merge(postcard::from_bytes(&postcard::to_stdvec(&delta).unwrap()).unwrap());
+                let is_changed = state.merge(postcard::from_bytes(&postcard::to_vec(&delta).unwrap()).unwrap());
                 prop_assert_eq!(is_changed, state != before);
             }
 

@@ -383,7 +383,7 @@ fn seen_key_hasher() -> impl Fn(&[u8]) -> u32 {
 /// sequence. This is part of the state format.
 pub(crate) fn shard_hasher(values: usize) -> impl Fn(&[u8]) -> u32 {
     let mut prefix = crc32fast::Hasher::new();
-    prefix.update(&postcard::to_extend(&values, Vec::new()).expect("integers always serialize"));
+    prefix.update(&postcard::to_vec(&values).expect("integers always serialize"));
     move |key| {
         let mut crc = prefix.clone();
         crc.update(key);

@@ -80,7 +80,7 @@ fn encode_file<'a>(
     let mut content = encode_header(format, groups.layout());
     groups.write(&mut content);
     if format != FORMAT {
-        content = postcard::to_extend(&seen_count, content).map_err(|error| unreadable(name, error))?;
+        postcard::to_extend(&seen_count, &mut content).map_err(|error| unreadable(name, error))?;
         content.reserve_exact(seen_bytes);
         seen.for_each(|key| content.extend_from_slice(key.encoded));
     }
@@ -111,9 +111,9 @@ pub(super) fn concatenate(
 
     let format = choose_format(layout, seen.count);
     let mut content = encode_header(format, layout);
-    content = groups.append_to(content).map_err(|error| unreadable(name, error))?;
+    groups.append_to(&mut content);
     if format != FORMAT {
-        content = seen.append_to(content).map_err(|error| unreadable(name, error))?;
+        seen.append_to(&mut content);
     }
     Ok(disk.write_new(dir, name, &content)?)
 }
@@ -126,11 +126,10 @@ struct Section {
 }
 
 impl Section {
-    fn append_to(self, content: Vec<u8>) -> postcard::Result<Vec<u8>> {
-        let mut content = postcard::to_extend(&self.count, content)?;
+    fn append_to(self, content: &mut Vec<u8>) {
+        postcard::to_extend(&self.count, content).expect("integers always serialize");
         content.reserve_exact(self.encoded.len());
         content.extend_from_slice(&self.encoded);
-        Ok(content)
     }
 }
 
@@ -236,7 +235,7 @@ mod tests {
     ) -> GroupTable {
         let mut table = GroupTable::new(layout.clone(), 0);
         for group in groups {
-            let bytes = postcard::to_extend(&group, Vec::new()).unwrap();
+            let bytes = postcard::to_vec(&group).unwrap();
             assert!((0..bytes.len()).all(|length| layout.read_group(&mut &bytes[..length]).is_none()));
             table.merge(&[layout.read_group(&mut bytes.as_slice()).unwrap()], false).unwrap();
         }
@@ -321,7 +320,7 @@ mod tests {
             Accumulator::Last(None),
         ];
         let groups = table(GroupLayout::new(0, empty, false), [(0, Vec::new(), accumulators)]);
-        let seen = postcard::to_stdvec(&(vec![1u8, 0], -2i64)).unwrap();
+        let seen = postcard::to_vec(&(vec![1u8, 0], -2i64)).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let location = StorageLocation::local(dir.path());
         let reference =
@@ -365,7 +364,7 @@ mod tests {
         let location = StorageLocation::local(dir.path());
         let stored = include_bytes!("../../../../../tests/fixtures/sketches-1/state");
         let reference = Disk::VOLATILE.write_new(&location, "d", stored).unwrap();
-        let expected = postcard::to_stdvec(&vec![(0_i64, Vec::<Value>::new(), sketches.to_vec())]).unwrap();
+        let expected = postcard::to_vec(&vec![(0_i64, Vec::<Value>::new(), sketches.to_vec())]).unwrap();
         assert!(read_as(&layout, &location, &reference).unwrap().0 == expected);
     }
 

@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_shard_hash_is_stable() {
-        let key = postcard::to_extend(&(Value::Text("JFK".into()), Value::Int(7)), Vec::new()).unwrap();
+        let key = postcard::to_vec(&(Value::Text("JFK".into()), Value::Int(7))).unwrap();
         assert_eq!(shard_hasher(2)(&key), 4_141_281_200);
     }
 

@@ -123,7 +123,7 @@ fn check_seed(seed: u64, batches: i64, rows: usize, spread: i64) {
         let mut file = write(DISK, &files, &format!("new{batch}"), &table).unwrap();
         assert!(read_with_serde(&job, &file) == delta, "seed {seed}, delta {batch}");
         if rng.random() {
-            let content = postcard::to_extend(&delta, HEADER.to_vec()).unwrap();
+            let content = postcard::serialize_with_flavor(&delta, HEADER.to_vec()).unwrap();
             file = DISK.write_new(&files, &format!("old{batch}"), &content).unwrap();
         }
         state.add(&file).unwrap();

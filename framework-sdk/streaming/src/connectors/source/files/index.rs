@@ -98,7 +98,8 @@ impl FileIndex {
         // The oldest segment has nothing to delete.
         let changes = changes.filter(|(_, entry)| entry.is_some() || !self.segments.is_empty());
         changes.fold(SEGMENT_HEADER.to_vec(), |bytes, change| {
-            postcard::to_extend(&change, bytes).expect("plain data always serializes into a vector")
+            postcard::serialize_with_flavor(&change, bytes)
+                .expect("plain data always serializes into a vector")
         })
     }
 

@@ -47,7 +47,7 @@ impl FileLayout {
     }
 
     pub(super) fn crc(&self) -> u32 {
-        crc32fast::hash(&postcard::to_extend(self, Vec::new()).expect("plain data always serializes"))
+        crc32fast::hash(&postcard::to_vec(self).expect("plain data always serializes"))
     }
 
     pub(super) fn is_in_file(&self, column: &Column) -> bool {
@@ -95,7 +95,7 @@ pub(super) struct WaitingIndex {
 
 impl WaitingIndex {
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, MAGIC.to_vec()).expect("plain data always serializes")
+        postcard::serialize_with_flavor(self, MAGIC.to_vec()).expect("plain data always serializes")
     }
 
     /// Returns `None` if `content` is not an index of `spools` spools.

@@ -72,7 +72,7 @@ impl SpoolBuffer {
         let Some((content, rows)) = chunks.last_mut() else { return };
         let start = content.len();
         for value in row {
-            postcard::to_io(value, &mut *content).expect("a value always serializes into memory");
+            postcard::to_extend(value, &mut *content).expect("a value always serializes into memory");
         }
         *rows += 1;
         self.bytes += content.len() - start;
@@ -91,7 +91,7 @@ impl SpoolBuffer {
                 offset += content.len() as u64;
             }
         }
-        let header = postcard::to_extend(&header, Vec::new()).expect("plain data always serializes");
+        let header = postcard::to_vec(&header).expect("plain data always serializes");
 
         let mut spool = Vec::with_capacity(PREFIX_BYTES as usize + header.len() + offset as usize);
         spool.extend_from_slice(MAGIC);
