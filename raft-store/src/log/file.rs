@@ -40,7 +40,7 @@ impl LogFile {
     pub(super) fn open(path: &Path, waits_for_space: Arc<AtomicBool>) -> Result<LogFile, DatabaseError> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let dir = path.parent().unwrap_or(path).to_owned();
-        Ok(LogFile { file: FileBackend::new(file)?, dir, waits_for_space })
+        Ok(LogFile { file: FileBackend::new(file), dir, waits_for_space })
     }
 
     /// Opens or creates the database. If its last process did not close it, all of it is written again first.
@@ -110,27 +110,27 @@ fn retry_while_full(
 }
 
 impl StorageBackend for LogFile {
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.write_with_reserve(|| self.file.write(offset, data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.write_with_reserve(|| Ok(self.file.write(offset, data)?))?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.write_with_reserve(|| self.file.set_len(len))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.write_with_reserve(|| Ok(self.file.set_len(len)?))?)
     }
 
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data()
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

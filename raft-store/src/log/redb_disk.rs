@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 
 use redb::{
-    Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata,
+    Builder, CompactionMode, Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition, TableError,
 };
 use tepui_std_ext::sync::{read_lock, write_lock};
@@ -111,7 +111,7 @@ impl RedbDisk {
     pub(super) fn compact(&self) -> io::Result<()> {
         let mut slot = write_lock(&self.database);
         let database = slot.as_mut().ok_or_else(super::closed_error)?;
-        database.compact().map(drop).map_err(io::Error::other)
+        database.compact(CompactionMode::Balanced).map(drop).map_err(io::Error::other)
     }
 
     fn run<T>(&self, f: impl FnOnce(&Database) -> Result<T, redb::Error>) -> io::Result<T> {

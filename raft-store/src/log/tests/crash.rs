@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use tepui_testkit::scale;
 
 use crate::codec::{LogIdRecord, VoteRecord};
@@ -102,19 +102,20 @@ impl CrashingDisk {
 }
 
 impl StorageBackend for CrashingDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().unwrap().visible.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.0.lock().unwrap();
         let at = offset as usize;
-        let bytes = state.visible.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes =
+            state.visible.get(at..at + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.step()?;
         let write = DiskWrite::Length(len as usize);
         write.apply(&mut state.visible);
@@ -122,14 +123,14 @@ impl StorageBackend for CrashingDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.step()?;
         state.durable = state.visible.clone();
         state.unsynced.clear();
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.step()?;
         let write = DiskWrite::Bytes(offset as usize, data.to_vec());
         write.apply(&mut state.visible);
