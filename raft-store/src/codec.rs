@@ -71,7 +71,8 @@ pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecEr
 }
 
 pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
-    postcard::take_from_bytes(bytes).map_err(|e| CodecError::Malformed(e.to_string()))
+    // `Display` omits the cause: for a truncated record it prints only "Pop".
+    postcard::take_from_bytes(bytes).map_err(|e| CodecError::Malformed(format!("{e:?}")))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -173,7 +173,8 @@ impl<'a> StateReader<'a> {
             found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
         };
 
-        let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
+        let (groups_left, rest) =
+            postcard::take_from_bytes(body).map_err(|_| unreadable(name, "its group count is corrupt"))?;
         let precise_values = u64::from_le_bytes(*precise_values);
         let has_panes = format == FORMAT_WITH_PANES;
         Ok(Self { name, rest, has_seen_keys: format != FORMAT, has_panes, precise_values, groups_left })
@@ -213,7 +214,7 @@ impl<'a> StateReader<'a> {
             return Ok(&[]);
         }
         let after_count = postcard::take_from_bytes::<usize>(self.rest).map(|(_, keys)| keys);
-        after_count.map_err(|error| unreadable(self.name, error))
+        after_count.map_err(|_| unreadable(self.name, "its key count is corrupt"))
     }
 }
 

@@ -131,8 +131,8 @@ impl SpoolReader {
             spool,
             &Chunk { offset: PREFIX_BYTES, bytes, rows: 0, crc: u32::from_le_bytes(*crc) },
         )?;
-        let mut header: SpoolHeader =
-            postcard::from_bytes(&content).map_err(|error| self.corrupt(spool, &error.to_string()))?;
+        let mut header: SpoolHeader = postcard::from_bytes(&content)
+            .map_err(|error| self.corrupt(spool, &format!("invalid header: {error:?}")))?;
         for (_, chunk) in &mut header.chunks {
             chunk.offset = chunk.offset.saturating_add(PREFIX_BYTES + bytes);
         }
