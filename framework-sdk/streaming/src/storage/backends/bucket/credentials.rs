@@ -1,4 +1,9 @@
 //! Credentials: where they come from, how they are fetched, and how long they are kept.
+//!
+//! Two libraries are cheap enough to build, but do less. `aws-config` 1.15 (24 CPU seconds in a debug build) ignores a
+//! profile's `duration_seconds` and `mfa_serial` and puts the stderr of `credential_process`, which may hold secrets,
+//! into its error; `reqsign-aws-v4` 4.1 (5 seconds) neither stores a refreshed SSO token nor lets a chain of roles use
+//! another STS endpoint.
 
 use std::process::Stdio;
 use std::sync::Arc;
