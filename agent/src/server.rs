@@ -14,7 +14,7 @@ use rand::Rng;
 use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Input};
 use tepui_http::critical::CriticalTasks;
-use tepui_http::process::PRODUCT_VERSION;
+use tepui_proto::release::Release;
 use tepui_proto::resources::{Ranges, Resources};
 use tepui_proto::v1;
 use tepui_std_ext::fs::AtomicWrite;
@@ -645,10 +645,11 @@ fn agent_info(
 /// Returns the version to register with. Its build metadata has the agent's limits, as `tepui_jobs_status::needs`
 /// reads them.
 fn format_version(dns: Option<&DnsService>) -> String {
+    let release = Release::current();
     match dns.map(DnsService::host_address) {
-        None => format!("{PRODUCT_VERSION}+no-dns"),
-        Some(None) => format!("{PRODUCT_VERSION}+no-host-dns"),
-        Some(Some(_)) => PRODUCT_VERSION.to_owned(),
+        None => format!("{release}+no-dns"),
+        Some(None) => format!("{release}+no-host-dns"),
+        Some(Some(_)) => release.to_string(),
     }
 }
 

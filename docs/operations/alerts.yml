@@ -292,7 +292,7 @@ groups:
             tepui_master_problems{kind=~"artifact_copies|checkpoint_copies|backup_local|agent_duplicate"}
             or tepui_master_problems{kind=~"volume_unclaimed|volume_taken|volume_space_short|volume_over_size"}
             or tepui_master_problems{kind=~"disk_writer_killed|stream_warning|report_unreadable|agent_outdated|webhook_failed"}
-            or tepui_master_problems{kind=~"task_over_request|agent_out_of_memory"}
+            or tepui_master_problems{kind=~"task_over_request|agent_out_of_memory|upgrade_unfinished"}
             or tepui_master_problems{kind=~"route_refused|dns_name_refused|dns_unavailable"}
             or tepui_master_problems{kind=~"guarantee_unmet|offers_idle|claim_held|framework_at_quota"}
           ) > 0

@@ -30,6 +30,7 @@ pub mod outcome;
 pub mod payload;
 pub mod placement;
 pub mod redact;
+pub mod release;
 pub mod resources;
 pub mod role;
 pub mod role_user;
@@ -44,7 +45,7 @@ pub mod text;
 
 pub use drivers::{
     child_driver, discovery, dns, driver_limits, failure, fencing, final_exit, flink_health, internal_ports,
-    job_driver, registers, restarts, stream_scaling, stream_status, stream_stop, transient_exit,
+    job_driver, registers, restarts, stream_scaling, stream_status, stream_stop, transient_exit, upgrade,
 };
 pub use encoding::{decoded_size, json, media_type, recordio, unknown, wire};
 pub use generated::{google, mesos, tepui};

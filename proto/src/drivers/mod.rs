@@ -16,3 +16,4 @@ pub mod stream_scaling;
 pub mod stream_status;
 pub mod stream_stop;
 pub mod transient_exit;
+pub mod upgrade;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use tepui_proto::release::Release;
 use tepui_std_ext::sync::lock;
 
 use super::Monitor;
@@ -53,6 +54,8 @@ pub(super) struct SetupReport {
     /// Its `--backup-path` is on the file system of its `--work-dir`.
     has_local_backups: bool,
     missing_artifacts: usize,
+    /// Absent before 0.5.0.
+    pub(super) release: Option<Release>,
 }
 
 impl SetupReport {
@@ -70,6 +73,7 @@ impl SetupReport {
             would_bootstrap: has_bootstrap && !monitor.node.info.is_on_loopback(),
             has_local_backups: monitor.has_local_backups.load(Ordering::Relaxed),
             missing_artifacts: monitor.node.artifacts.missing.load(Ordering::Relaxed),
+            release: Some(Release::current()),
         }
     }
 }

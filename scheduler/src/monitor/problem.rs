@@ -88,6 +88,7 @@ kinds! {
     DNS_NAME_REFUSED: "dns_name_refused", Warning, 0, "a-service-has-no-dns-name";
     DNS_UNAVAILABLE: "dns_unavailable", Warning, 0, "a-service-has-no-dns-name";
     AGENT_OUTDATED: "agent_outdated", Warning, 0, "a-job-needs-newer-agents";
+    UPGRADE_UNFINISHED: "upgrade_unfinished", Warning, 0, "an-upgrade-is-unfinished";
     RETIREMENT_BLOCKED: "retirement_blocked", Warning, 0, "a-drain-does-not-finish";
     DRAIN_BLOCKED: "drain_blocked", Warning, 30_000, "a-drain-does-not-finish";
     FRAMEWORK_DISCONNECTED: "framework_disconnected", Warning, 30_000, "a-framework-gets-no-offers";

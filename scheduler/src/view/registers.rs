@@ -26,6 +26,7 @@ pub(crate) fn list_displayed(registry: &Registry) -> impl Iterator<Item = Regist
 /// Returns whether the dashboard or a status command shows this register.
 pub(crate) fn is_status(key: &str) -> bool {
     [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY, SCALING_KEY, "receivers", "flink.job"].contains(&key)
+        || key == tepui_proto::upgrade::UPGRADE_KEY
         || key == tepui_proto::failure::REGISTER_KEY
         || key == tepui_proto::flink_health::REGISTER_KEY
         || (key.starts_with("flink.run.") && key.ends_with(".checkpoints"))

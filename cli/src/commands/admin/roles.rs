@@ -49,6 +49,22 @@ struct Quota {
 /// A number for each scalar resource, and a text for any other.
 type ResourceSummary = BTreeMap<String, Value>;
 
+/// Returns `role` or one of its ancestors, if that consumes more than its quota's limit.
+pub(crate) async fn find_exceeded_quota(client: &Client, role: &str) -> anyhow::Result<Option<String>> {
+    let list: RoleList = api::read(client, "/roles").await.context("get the roles")?;
+    let is_exceeded = |quota: &Quota| {
+        quota
+            .limit
+            .iter()
+            .any(|(name, limit)| quota.consumed.get(name).and_then(Value::as_f64) > Some(*limit))
+    };
+
+    let roles = list.roles.into_iter().map(|entry| entry.view);
+    let mut applicable =
+        roles.filter(|own| own.name == role || tepui_proto::role::is_strict_subrole(role, &own.name));
+    Ok(applicable.find(|own| is_exceeded(&own.quota.view)).map(|own| own.name))
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]

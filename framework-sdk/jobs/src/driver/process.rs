@@ -67,6 +67,7 @@ async fn serve(environment: &DriverEnvironment, client: &Client) -> anyhow::Resu
     };
     // The masters reject the writes and calls of a stale generation, so a successor need not wait for its lease.
     framework.labels.get_or_insert_default().labels.push(fencing::label());
+    framework.labels.get_or_insert_default().labels.push(tepui_proto::upgrade::label());
 
     let (entries, sequence) = Box::pin(apply_queued(&registers, &config)).await?;
     tracing::info!(registers = entries.len(), generation, "recovering the jobs");

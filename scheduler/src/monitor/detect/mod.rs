@@ -18,6 +18,7 @@ pub(super) mod secrets;
 pub(super) mod tasks;
 pub(super) mod timing;
 pub(super) mod transitions;
+pub(super) mod upgrade;
 pub(super) mod verdicts;
 mod volumes;
 mod workloads;

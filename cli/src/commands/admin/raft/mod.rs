@@ -6,7 +6,7 @@ mod readdress;
 mod recover;
 mod rejoin;
 pub(crate) mod restore;
-mod status;
+pub(crate) mod status;
 mod view;
 
 use std::process::ExitCode;

@@ -22,10 +22,10 @@ pub(crate) struct StatusArgs {
     client: ClientArgs,
 }
 
-pub(super) struct MasterReport {
-    pub(super) address: String,
-    pub(super) status: Option<GetRaft>,
-    pub(super) error: Option<String>,
+pub(crate) struct MasterReport {
+    pub(crate) address: String,
+    pub(crate) status: Option<GetRaft>,
+    pub(crate) error: Option<String>,
 }
 
 impl MasterReport {
@@ -57,7 +57,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Queries these masters and all other members that they report. Fails if those that respond reject the caller.
-pub(super) async fn query_all(
+pub(crate) async fn query_all(
     client: &tepui_sdk::operator::Client,
     masters: Vec<String>,
 ) -> Result<Vec<MasterReport>, OperatorError> {

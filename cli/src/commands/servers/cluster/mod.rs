@@ -1,4 +1,4 @@
-//! `tepui cluster`: sets up the hosts of a secure cluster, with one command on each.
+//! `tepui cluster`: sets up the hosts of a secure cluster, with one command on each, and finishes upgrades.
 //!
 //! Every step first looks at what the host has, so repeating a command completes an interrupted one.
 
@@ -19,6 +19,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 mod units;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -31,6 +32,7 @@ use self::invite::InviteFlags;
 use self::plan::{HostPlan, ServerKind};
 use self::reset::ResetArgs;
 use self::restore::VerifiedBackup;
+use self::upgrade::UpgradeArgs;
 use crate::args::ClientArgs;
 use crate::commands::access::context::read_token;
 use crate::commands::admin::raft::restore::RestoreFlags;
@@ -59,6 +61,8 @@ enum ClusterCommand {
     },
     /// Stop the servers of a retired host and delete their data, so that the host can join or restore a cluster.
     Reset(ResetArgs),
+    /// Finish an upgrade once every host has this release: replace the drivers, executors and receivers in turn.
+    Upgrade(UpgradeArgs),
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -103,6 +107,7 @@ pub(crate) async fn run(args: ClusterArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         ClusterCommand::Init(args) => Box::pin(init(&args)).await?,
         ClusterCommand::Reset(args) => Box::pin(reset::run(&args)).await?,
+        ClusterCommand::Upgrade(args) => Box::pin(upgrade::run(&args)).await?,
         ClusterCommand::Join(args) => Box::pin(join(&args)).await?,
         ClusterCommand::Invite { invite, client } => {
             let invitation = invite::create(&client.client()?, &invite).await?;

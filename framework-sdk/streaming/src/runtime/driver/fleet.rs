@@ -16,9 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_sdk::v1::TaskState;
 
+pub(super) use self::upgrade::ExecutorUpgrade;
 use super::observer::{Contact, Peer};
 use crate::runtime::wire::ExecutorKind;
 use crate::storage::shared_dirs::SharedDir;
+
+mod upgrade;
 
 /// Timeout for a launched task that is neither running nor connected.
 const STARTUP_TIMEOUT_MS: u64 = 60_000;
@@ -119,6 +122,8 @@ pub(crate) struct Fleet {
     late_task: Option<String>,
     /// The executors whose last attempt has failed. They are the first to be surplus.
     failing: BTreeSet<String>,
+    /// The executor that starts beside one of an older release. It does not count until it takes that one's place.
+    successor: Option<String>,
 }
 
 impl Fleet {
@@ -280,11 +285,12 @@ impl Fleet {
             .is_some_and(|timeout_ms| absent_ms / ABSENCE_SUSPICION_TIMEOUTS >= timeout_ms)
     }
 
-    /// Returns the connected executors that are not silent, impaired or being killed.
+    /// Returns the connected executors that are not silent, impaired, being killed or a successor.
     fn working(&self) -> impl DoubleEndedIterator<Item = &String> {
         self.connected.iter().filter(|task| {
             self.tasks.get(*task).is_none_or(|executor| !executor.is_silent && !executor.killed)
                 && !self.receivers.impaired.contains(*task)
+                && self.successor.as_ref() != Some(*task)
         })
     }
 
@@ -446,6 +452,7 @@ impl Fleet {
             .filter(|(task, executor)| {
                 !self.connected.contains(*task)
                     && !executor.killed
+                    && self.successor.as_ref() != Some(*task)
                     && !self.is_suspect(now_ms, task, executor)
                     && !is_overdue(executor, now_ms, self.startup_timeout_ms)
             })
@@ -548,9 +555,10 @@ impl Fleet {
         task
     }
 
-    /// Returns the number of executors on `agent` that have not been killed.
+    /// Returns the number of executors on `agent` that have not been killed, without a successor.
     pub(super) fn count_on_agent(&self, agent: &str) -> u32 {
-        let count = self.tasks.values().filter(|m| !m.killed && m.agent.as_deref() == Some(agent)).count();
+        let members = self.tasks.iter().filter(|(task, _)| self.successor.as_ref() != Some(*task));
+        let count = members.filter(|(_, task)| !task.killed && task.agent.as_deref() == Some(agent)).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 

@@ -2,20 +2,24 @@
 //! and shuts them down when the job finishes.
 //!
 //! ```text
-//! scaler.rs          how many executors the load needs (pure)
-//! elastic.rs         applies that number, and launches the extra executors
-//! scaling_report.rs  the register with those decisions
-//! health.rs          why executors are missing or cannot work
+//! offers.rs           launches the standing executors
+//! scaler.rs           how many executors the load needs (pure)
+//! elastic.rs          applies that number, and launches the extra executors
+//! upgrade.rs          replaces the executors of older releases
+//! register_report.rs  the registers with the decisions of those two
+//! health.rs           why executors are missing or cannot work
 //! ```
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use tepui_proto::outcome::{Cause, TaskOutcome};
-use tepui_proto::resources::Resources;
-use tepui_proto::{drain, driver_limits, fencing};
-use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
-use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome, TaskTraits};
+use tepui_proto::stream_scaling::{SCALING_KEY, StreamScaling};
+use tepui_proto::upgrade::{UPGRADE_KEY, UpgradeReport};
+use tepui_proto::{drain, fencing};
+use tepui_sdk::environment::DriverEnvironment;
+use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::v1;
 use tepui_std_ext::clock::unix_time_ms;
 use tokio::sync::mpsc;
@@ -23,44 +27,40 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use self::register_report::RegisterReport;
 use self::scaler::Scaler;
-use self::scaling_report::ScalingReport;
-use super::fleet::{Fleet, KillTarget};
+use super::demands;
+use super::fleet::{ExecutorUpgrade, Fleet, KillTarget};
 use super::memory::RoomSearch;
 use super::pool::{ConnectedExecutors, PoolEvent};
 use super::receivers::ReceiverAgents;
-use super::{demands, resources};
 use crate::language::job::Job;
-use crate::runtime::environment;
-use crate::runtime::fail_point;
-use crate::runtime::program::attach_program;
-use crate::runtime::python::placement::{attach_image, describe_unfit_agent};
+use crate::runtime::python::placement::describe_unfit_agent;
 use crate::runtime::receiver::{
     DiskPlacement, WalDirFault, is_agent_probe, list_agent_probes, on_agent_probe,
 };
 use crate::runtime::wire::ExecutorKind;
 use crate::storage::conditions::{Conditions, StallReason};
+use crate::storage::register::RegisterStore;
 use crate::storage::shared_dirs::{self, SharedDir};
 
 mod elastic;
 mod health;
+mod offers;
+mod register_report;
 mod scaler;
-mod scaling_report;
+mod upgrade;
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
 /// The same after a replacement on suspicion, by which time all live agents have found the leader.
 const SUSPICION_RECONCILE_DELAY: Duration = Duration::from_millis(150);
-/// How long to try spreading executors across agents before accepting any agent.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest time between two ticks while executors are missing, starting or suspect.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time beyond this between two ticks is a pause of the driver, and does not count against executors.
 const MAX_TICK_GAP: Duration = Duration::from_secs(2);
-/// Decline filter while no executor is missing. Offers are revived when one is needed.
-const REFUSE_SECONDS: f64 = 600.0;
 /// How long to wait for executors to exit when the job finishes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const KILL_GRACE_MS: u64 = 1000;
@@ -69,7 +69,7 @@ const FAILOVER_TIMEOUT_SECONDS: f64 = 3600.0;
 pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
     use v1::framework_info::capability::Type;
     let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
-    let mut labels = vec![fencing::label()];
+    let mut labels = vec![fencing::label(), tepui_proto::upgrade::label()];
     if job.source.has_receivers() {
         labels.push(drain::guard_label());
     }
@@ -129,7 +129,9 @@ pub(crate) struct FrameworkScheduler {
     extra: Fleet,
     /// `None` if the number of executors is fixed.
     scaler: Option<Scaler>,
-    scaling_report: ScalingReport,
+    scaling_report: RegisterReport<StreamScaling>,
+    upgrade: ExecutorUpgrade,
+    upgrade_report: RegisterReport<UpgradeReport>,
     extra_missing_since: Option<Instant>,
     room_search: RoomSearch,
     /// The offer with room for this driver's successor, and since when it is held.
@@ -188,7 +190,9 @@ impl FrameworkScheduler {
             fleet: create_fleet(ExecutorKind::Standing, job.count_standing_executors()),
             extra: create_fleet(ExecutorKind::Extra, 0),
             scaler: job.find_executor_range().map(Scaler::new),
-            scaling_report: ScalingReport::default(),
+            scaling_report: RegisterReport::new(SCALING_KEY),
+            upgrade: ExecutorUpgrade::new(),
+            upgrade_report: RegisterReport::new(UPGRADE_KEY),
             extra_missing_since: None,
             room_search: RoomSearch::default(),
             held_offer: None,
@@ -228,8 +232,14 @@ impl FrameworkScheduler {
         self.room_search.clone()
     }
 
-    pub(super) fn scaling_report(&self) -> ScalingReport {
-        self.scaling_report.clone()
+    /// Returns a future that keeps the registers with this scheduler's reports up to date.
+    pub(super) fn publish_reports<'a, S: RegisterStore>(
+        &self,
+        store: &'a S,
+    ) -> impl Future<Output = Infallible> + use<'a, S> {
+        let scaling = self.scaling_report.clone().publish(store);
+        let upgrade = self.upgrade_report.clone().publish(store);
+        async move { futures::future::join(scaling, upgrade).await.0 }
     }
 
     /// Runs until `finished` is canceled, then shuts down all executors.
@@ -273,7 +283,10 @@ impl FrameworkScheduler {
     }
 
     fn needs_offers(&self, now_ms: u64) -> bool {
-        self.fleet.missing(now_ms) > 0 || self.extra.missing(now_ms) > 0 || self.room_search.is_active()
+        self.fleet.missing(now_ms) > 0
+            || self.extra.missing(now_ms) > 0
+            || self.room_search.is_active()
+            || self.upgrade.find_wanted_agent(&self.fleet).is_some()
     }
 
     fn now_ms(&self) -> u64 {
@@ -424,6 +437,7 @@ impl FrameworkScheduler {
             self.connected.mark_surplus(&task);
             self.kill(&task, agent).await?;
         }
+        self.replace_outdated_executors(now_ms).await?;
 
         if !self.fleet.has_shortage(now_ms) {
             self.shortage_since = None;
@@ -473,25 +487,6 @@ impl FrameworkScheduler {
         Ok(())
     }
 
-    /// Returns whether the offer's agent may get a receiver. While the job `spreads`, the last one needs a second zone.
-    fn suits_receiver(&self, offer: &v1::Offer, spreads: bool, now_ms: u64) -> bool {
-        let Some((receivers, placement)) = self.receivers.as_ref().zip(self.placement.as_ref()) else {
-            return true;
-        };
-        let missing = self.fleet.missing(now_ms);
-        let running = self.fleet.desired() - missing;
-        if !placement.accepts(offer, running) {
-            return false;
-        }
-        if placement.has_disk(offer) {
-            return true;
-        }
-
-        let is_last = missing.min(placement.count_unbound(running)) == 1;
-        let awaits_zone = spreads && is_last && receivers.is_in_only_zone(offer, placement, &self.fleet);
-        !awaits_zone && !receivers.is_unavailable(offer, running, unix_time_ms())
-    }
-
     /// Tells the masters which executors are missing. That is not known before reconciliation, and a guess could cost
     /// other tasks their place.
     async fn state_demands(&mut self, now_ms: u64) -> Result<(), DriverGone> {
@@ -538,122 +533,6 @@ impl FrameworkScheduler {
 
     fn may_launch(&self) -> bool {
         self.launch_after.is_some_and(|at| Instant::now() >= at)
-    }
-
-    async fn on_offers(&mut self, mut offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
-        let now_ms = self.now_ms();
-        self.update_fleet(now_ms);
-
-        self.update_placement().await?;
-        if let Some(placement) = &self.placement {
-            offers.sort_by_key(|offer| !placement.has_disk(offer));
-        }
-        // The masters may have evicted tasks for a directed offer, so it goes first and is used in full.
-        offers.sort_by_key(|offer| offer.tepui_demand.is_none());
-
-        self.hold_room_for_driver(&mut offers, now_ms);
-
-        for (index, offer) in offers.iter().enumerate() {
-            let Some(id) = offer.id.clone() else { continue };
-            let mut available = Resources::from_proto(&offer.resources).unwrap_or_default();
-
-            let mut tasks = self.place_standing_executors(offer, &mut available, now_ms);
-            if self.held_offer.is_none() {
-                tasks.extend(self.place_extra_executors(offer, available, offers.len() - index - 1, now_ms));
-            }
-
-            if tasks.is_empty() {
-                let wanted = self.needs_offers(now_ms) || !self.may_launch();
-                self.handle.decline(vec![id], Some(if wanted { 1.0 } else { REFUSE_SECONDS })).await?;
-            } else {
-                info!(
-                    agent = offer.agent_id.as_ref().map(|id| id.value()),
-                    count = tasks.len(),
-                    "executors launched"
-                );
-                self.handle.launch(vec![id], tasks).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the standing executors to launch on an offer, and takes their resources from `available`.
-    fn place_standing_executors(
-        &mut self,
-        offer: &v1::Offer,
-        available: &mut Resources,
-        now_ms: u64,
-    ) -> Vec<v1::TaskInfo> {
-        let agent = offer.agent_id.as_ref().map_or("", |id| id.value());
-        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
-        let per_agent = if self.job.source.has_receivers() {
-            // Only one receiver can use an agent's disk.
-            1
-        } else if offer.tepui_demand.is_some() || !spread {
-            u32::MAX
-        } else {
-            // Spread over at least two agents if possible.
-            self.fleet.desired().div_ceil(2)
-        };
-
-        let (cpus, mem_mib) = self.job.find_standing_reservation();
-        let mut tasks = Vec::new();
-        while self.may_launch()
-            && self.fleet.missing(now_ms) > 0
-            && self.fleet.may_launch_on(now_ms, agent)
-            && self.fleet.count_on_agent(agent) < per_agent
-            && self.suits_receiver(offer, spread, now_ms)
-        {
-            let Some(taken) = resources::take(available, cpus, mem_mib) else { break };
-            let Some(rest) = available.checked_sub(&taken) else { break };
-            *available = rest;
-
-            let task = self.fleet.launch(now_ms, Some(agent.to_owned()));
-            let mut info =
-                self.task_info(&task, offer, &taken, &demands::describe_executor(&self.job, offer));
-            if cpus < self.job.executors.cpus {
-                info.limits = driver_limits::to_task_limits(self.job.executors.mem_mib as f64);
-            }
-            if let Some(receivers) = &mut self.receivers {
-                receivers.on_launch(agent, offer, &mut info);
-            }
-            tasks.push(info);
-        }
-        tasks
-    }
-
-    fn task_info(
-        &self,
-        task: &str,
-        offer: &v1::Offer,
-        resources: &Resources,
-        traits: &TaskTraits,
-    ) -> v1::TaskInfo {
-        let variables = [
-            (MASTERS, self.environment.current_masters().join(",")),
-            (DRIVER_NAME, self.environment.name.clone()),
-            (environment::JOB, environment::encode(&self.job)),
-        ];
-        let mut command = environment::command("stream-executor", variables);
-        let has_receiver =
-            self.job.source.has_receivers() && ExecutorKind::of(task) == ExecutorKind::Standing;
-        if self.scaler.is_some() && !has_receiver {
-            environment::set(&mut command, environment::DISPOSABLE, "1".to_owned());
-        }
-        environment::forward_access(&mut command);
-        fail_point::forward_to_executor(self.environment.generation, &mut command);
-
-        let mut info = v1::TaskInfo {
-            name: Some(format!("{} executor", self.job.name)),
-            task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
-            agent_id: offer.agent_id.clone(),
-            resources: resources.to_proto(),
-            command: Some(attach_program(&self.job, command)),
-            ..v1::TaskInfo::default()
-        };
-        attach_image(&self.job, user, &mut info);
-        traits.add_to(&mut info);
-        info
     }
 
     async fn kill(&self, task: &str, agent: Option<String>) -> Result<(), DriverGone> {

@@ -315,7 +315,7 @@ pub(super) async fn run(
         pool_events,
     ));
 
-    let reporting = Box::pin(framework.scaling_report().publish(&register));
+    let reporting = Box::pin(framework.publish_reports(&register));
     let finished = CancellationToken::new();
     let saving = Box::pin(save_tail_early(&tail, &register, &finished));
     let scheduling =

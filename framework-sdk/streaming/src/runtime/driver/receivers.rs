@@ -189,6 +189,20 @@ impl ReceiverAgents {
         ReceiverTasks { spared, impaired }
     }
 
+    /// Returns whether each executor of the fleet serves its agent's disk.
+    pub(super) fn are_all_live(&self, fleet: &Fleet) -> bool {
+        let roster = self.client.roster().borrow();
+        let live = Vec::from_iter(roster.disks.iter().filter(|disk| roster.live.contains(&disk.address)));
+
+        // Receivers before 0.3.0 do not name their task.
+        fleet.list_members().iter().all(|(task, agent)| {
+            live.iter().any(|disk| match &disk.task {
+                Some(server) => server == task,
+                None => Some(&disk.agent) == agent.as_ref(),
+            })
+        })
+    }
+
     fn list_unreachable(&self) -> Vec<WalEndpoint> {
         let mut disks = self.client.known_endpoints();
         disks.retain(|disk| self.client.is_suspect(disk));

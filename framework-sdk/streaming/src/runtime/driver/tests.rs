@@ -289,6 +289,7 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<MockRegister>) {
         work_hash: None,
         reads_formats: true,
         max_rules: 4,
+        release: Some(tepui_proto::release::Release::current()),
         executor: name.to_owned(),
         capacity: 1,
         highest_generation: 0,

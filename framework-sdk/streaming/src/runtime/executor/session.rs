@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tepui_proto::release::Release;
 use tepui_std_ext::sync::lock;
 use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -157,6 +158,7 @@ impl Worker {
             work_hash: Some(self.job.work_hash()),
             reads_formats: true,
             max_rules: RulesVersion::default().number(),
+            release: Some(Release::current()),
             executor: self.name.clone(),
             capacity: self.capacity,
             highest_generation: highest.get(),

@@ -190,7 +190,8 @@ async fn executors_outlive_their_drivers() {
         let (result, _) = fixture.run_driver(StopAt(Some((point, batch)))).await;
         assert!(result.is_err(), "the driver should have stopped at {point:?}");
     }
-    let (result, register) = fixture.run_driver(AwaitExecutor(4, &fixture.dir.path().join("e1"))).await;
+    let (result, register) =
+        Box::pin(fixture.run_driver(AwaitExecutor(4, &fixture.dir.path().join("e1")))).await;
     result.unwrap();
     assert_eq!(register.totals.records, RECORDS as u64);
     fixture.assert_counted_once();
@@ -314,6 +315,7 @@ fn hello(job: &Job, highest_generation: u64, nonce: &str) -> FromExecutor {
         work_hash: Some(job.work_hash()),
         reads_formats: true,
         max_rules: 4,
+        release: None,
         executor: "x".into(),
         capacity: 1,
         highest_generation,
@@ -380,6 +382,7 @@ async fn unauthenticated_and_newer_executors_are_rejected() {
         work_hash,
         reads_formats: true,
         max_rules: 4,
+        release: None,
         executor: "x".into(),
         capacity: 1,
         highest_generation: 0,

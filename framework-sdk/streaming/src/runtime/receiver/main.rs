@@ -29,8 +29,10 @@ use crate::storage::wal::client::WalClient;
 use crate::storage::wal::endpoint::{REVISION, WalEndpoint};
 use crate::storage::wal::feed::derive_token;
 
-/// Retry interval while another process holds the port, or the job key is unreadable.
+/// Retry interval while the job key is unreadable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while another process holds the port, which may be a predecessor that is just exiting.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_ERROR_CHARS: usize = 200;
 
 /// Where a receiver runs.
@@ -271,7 +273,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
             // Another receiver on this host has the port. This one takes over if that one exits.
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
                 debug!(address = %receiver.listen, "address is in use; retrying");
-                tokio::time::sleep(RETRY_INTERVAL).await;
+                tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
             Err(error) => return ComponentError::from_io(&format!("listen on {}", receiver.listen), &error),
         }

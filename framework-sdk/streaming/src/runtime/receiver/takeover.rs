@@ -14,8 +14,8 @@ use crate::storage::wal::endpoint::WalEndpoint;
 use crate::storage::wal::store::{WalStore, WalStoreError, read_id};
 use crate::storage::{Disk, FileFault};
 
-/// Retry interval while another process holds a WAL directory.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Retry interval while another process holds a WAL directory. In an upgrade, senders wait for the next attempt.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of missing predecessors that an endpoint names.
 const MAX_LACKING_DISKS: usize = 3;
 

@@ -1,6 +1,7 @@
 //! Messages of the driver-executor protocol.
 
 use serde::{Deserialize, Serialize};
+use tepui_proto::release::Release;
 
 use super::Payload;
 use crate::language::job::RulesVersion;
@@ -24,6 +25,9 @@ pub(crate) enum FromExecutor {
         /// The version of the newest rules that it can compute under.
         #[serde(default = "released_rules")]
         max_rules: u32,
+        /// Releases before 0.5.0 do not send it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        release: Option<Release>,
         /// The executor's task ID.
         executor: String,
         /// Number of slots that it runs concurrently.

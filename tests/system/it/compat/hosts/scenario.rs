@@ -68,7 +68,7 @@ impl Scenario {
         self.run_step(&format!("check_agent_versions {}", env!("CARGO_PKG_VERSION")))?;
 
         install_executable(&self.cluster().workstation, &self.new)?;
-        self.restart_drivers().await?;
+        self.replace_drivers().await?;
         self.run_step("check_result")?;
 
         self.run_steps("old_steps")?;
@@ -144,19 +144,8 @@ impl Scenario {
         Ok(())
     }
 
-    async fn restart_drivers(&mut self) -> anyhow::Result<()> {
-        for stream in ["flights", "numbers"] {
-            let generation = self.cluster().wait_for_records(stream, 0).await?.generation;
-            self.cluster().cli(&format!("restart-driver {stream}"))?;
-            let has_resumed = async || {
-                let progress = self.cluster().wait_for_records(stream, 0).await?;
-                anyhow::ensure!(progress.generation > generation, "{progress:?}");
-                Ok(())
-            };
-            wait_for(&format!("the next driver of {stream}"), has_resumed).await?;
-        }
-        self.wait_for_progress().await?;
-        self.run_step("replace_executors")?;
+    async fn replace_drivers(&mut self) -> anyhow::Result<()> {
+        self.run_step("finish_upgrade")?;
         self.wait_for_progress().await?;
 
         if self.release.has_jobs {

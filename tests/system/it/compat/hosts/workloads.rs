@@ -67,7 +67,7 @@ impl Scenario {
 
     /// Takes the steps of the page for services, schedules and Flink.
     pub(super) async fn restart_jobs(&self) -> anyhow::Result<()> {
-        self.run_step("restart_job_drivers")?;
+        self.run_step("check_job_drivers")?;
         self.wait_for_progress().await?;
         self.check_volume(1).await?;
 

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use tepui_proto::release::Release;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -62,6 +63,7 @@ impl PingSchedule {
 pub(super) struct AdmittedExecutor<S> {
     pub(super) executor: String,
     pub(super) capacity: u32,
+    pub(super) release: Option<Release>,
     pub(super) stream: S,
 }
 
@@ -73,9 +75,10 @@ impl<S: AsyncRead + AsyncWrite> AdmittedExecutor<S> {
         connected: ConnectedExecutors,
         events: mpsc::Sender<PoolEvent>,
     ) {
-        let Self { executor, capacity, stream } = self;
+        let Self { executor, capacity, release, stream } = self;
         let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
         connected.join(id, &executor, outbox.clone());
+        connected.set_release(id, release);
 
         let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
         let reason = if events.send(joined).await.is_ok() {

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 
+use tepui_proto::release::Release;
 use tokio::sync::mpsc;
 
 use super::connection::AdmittedExecutor;
@@ -31,7 +32,12 @@ pub(crate) async fn run_driver_worker(
     let mut id = u64::MAX;
     loop {
         let (stream, worker_stream) = tokio::io::duplex(BUFFER_BYTES);
-        let admitted = AdmittedExecutor { executor: DRIVER_WORKER.to_owned(), capacity: 1, stream };
+        let admitted = AdmittedExecutor {
+            executor: DRIVER_WORKER.to_owned(),
+            capacity: 1,
+            release: Some(Release::current()),
+            stream,
+        };
 
         // A long pause of the process ends the session.
         tokio::join!(

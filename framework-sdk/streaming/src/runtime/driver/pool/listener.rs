@@ -130,7 +130,7 @@ async fn admit(
 ) -> Option<AdmittedExecutor<MaybeTls>> {
     match timeout(HANDSHAKE_TIMEOUT, handshake(stream, &admission)).await {
         Ok(Ok(admitted)) => {
-            let AdmittedExecutor { executor, capacity, stream } = &admitted;
+            let AdmittedExecutor { executor, capacity, stream, .. } = &admitted;
             info!(executor, capacity, %peer, tls = stream.is_tls(), "executor connected");
             return Some(admitted);
         }
@@ -158,6 +158,7 @@ async fn handshake(
         work_hash,
         reads_formats,
         max_rules,
+        release,
         executor,
         capacity,
         highest_generation,
@@ -207,5 +208,5 @@ async fn handshake(
         write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await?;
         return Err(HandshakeError::Rejected(reason));
     }
-    Ok(AdmittedExecutor { executor, capacity: capacity.clamp(1, 1024), stream })
+    Ok(AdmittedExecutor { executor, capacity: capacity.clamp(1, 1024), release, stream })
 }

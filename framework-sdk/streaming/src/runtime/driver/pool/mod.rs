@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_proto::release::Release;
 use tepui_std_ext::sync::lock;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout};
@@ -101,6 +102,7 @@ pub(crate) struct ConnectedExecutors {
 #[derive(Clone, Debug)]
 struct Member {
     executor: String,
+    release: Option<Release>,
     outbox: mpsc::Sender<ToExecutor>,
     /// It has not responded to pings for the suspicion timeout.
     is_silent: bool,
@@ -155,6 +157,20 @@ impl ConnectedExecutors {
         executors.sort();
         executors.dedup();
         executors
+    }
+
+    /// Returns the connected executors whose release is older than this build's, each with that release.
+    pub(super) fn list_outdated(&self) -> BTreeMap<String, Option<Release>> {
+        let current = Some(Release::current());
+        let members = lock(&self.members);
+        let outdated = members.values().filter(|member| member.release < current);
+        outdated.map(|member| (member.executor.clone(), member.release)).collect()
+    }
+
+    fn set_release(&self, connection: ConnectionId, release: Option<Release>) {
+        if let Some(member) = lock(&self.members).get_mut(&connection) {
+            member.release = release;
+        }
     }
 
     /// Lets the driver run slots whenever no executor responds.
@@ -336,6 +352,7 @@ impl ConnectedExecutors {
             connection,
             Member {
                 executor: executor.to_owned(),
+                release: Some(Release::current()),
                 outbox,
                 is_silent: false,
                 missed_pings: 0,

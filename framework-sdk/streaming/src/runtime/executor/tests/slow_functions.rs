@@ -28,7 +28,7 @@ async fn a_function_that_advances_is_not_run_twice() {
 
     fixture.start_executor("e1");
     fixture.start_executor("e2");
-    let (result, register) = fixture.run_driver(AwaitExecutor(1, &root.join("e2"))).await;
+    let (result, register) = Box::pin(fixture.run_driver(AwaitExecutor(1, &root.join("e2")))).await;
     result.unwrap();
     assert_eq!(register.totals.records, 35);
     assert_eq!(fs::metadata(root.join("calls")).unwrap().len(), 35);

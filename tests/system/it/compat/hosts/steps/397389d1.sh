@@ -50,9 +50,7 @@ start_words() {
     eventually '^milk=1 tea=2$' read_counts tepui
 }
 
-# The new driver first uses the old executor, and then one of its own.
 finish_words() {
-    tepui restart-driver words
     add_line second 'tea lemon'
     eventually '^lemon=1 milk=1 tea=3$' read_counts tepui
 

@@ -20,8 +20,7 @@ submit_flink_job() {
         -D execution.checkpointing.interval=3s -D env.java.opts.all=-XX:TieredStopAtLevel=1 job.jar -- /run/shared/count
 }
 
-restart_job_drivers() {
-    tepui drivers | grep -o '^tepui-jobs[^ ]*' | xargs -n 1 tepui restart-driver
+check_job_drivers() {
     expect db tepui job status
     tepui job endpoints db -o json | diff endpoints.json -
 }

@@ -87,7 +87,7 @@ check_team() {
     tepui token revoke --user dee
 }
 
-# The new driver takes over the waiting rows, and reads from the old receivers.
+# A driver takes over the waiting rows, and reads the WALs that the old receivers wrote.
 resume_orders() {
     local records
     wait_for_closed_and_waiting_rows orders

@@ -40,12 +40,10 @@ check_agent_versions() {
     expect '^3$' grep -cF "\"version\": \"$1\"" <(tepui agents -o json)
 }
 
-# The file of `flights` is the last that the test has submitted.
-replace_executors() {
-    tepui stream stop flights
-    tepui stream submit job.toml
-    tepui stream stop numbers
-    tepui stream submit steps/numbers.toml
+finish_upgrade() {
+    expect '^stream +flights' tepui cluster upgrade --dry-run
+    tepui cluster upgrade
+    expect '"outdated": \[\]' tepui cluster upgrade --dry-run -o json
 }
 
 check_result() {
@@ -58,7 +56,7 @@ check_result() {
 
 # These use commands that all releases have.
 old_steps=(read_with_old_commands run_with_old_commands stream_with_old_commands)
-# A release's own steps before the backup, and after the restart of the job drivers.
+# A release's own steps before the backup, and after `tepui cluster upgrade`.
 steps_before=()
 steps_after=()
 

@@ -1,10 +1,11 @@
-//! The register with a job's scaling decisions. It is written beside the engine, so a long batch or a stalled sink does
-//! not delay it.
+//! A register with a report of the framework scheduler. It is written beside the engine, so a long batch or a stalled
+//! sink does not delay it.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tepui_proto::stream_scaling::{SCALING_KEY, StreamScaling};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
@@ -14,30 +15,35 @@ use crate::storage::register::RegisterStore;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What the register is to hold. Clones share it.
-#[derive(Clone, Default)]
-pub(crate) struct ScalingReport {
-    /// `None` until the decisions of earlier drivers are loaded.
-    current: watch::Sender<Option<StreamScaling>>,
+#[derive(Clone)]
+pub(crate) struct RegisterReport<T> {
+    key: &'static str,
+    /// `None` until the report of earlier drivers is loaded.
+    current: watch::Sender<Option<T>>,
 }
 
-impl ScalingReport {
+impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> RegisterReport<T> {
+    pub(super) fn new(key: &'static str) -> Self {
+        Self { key, current: watch::Sender::new(None) }
+    }
+
     /// Has no effect before the register is loaded.
-    pub(super) fn update(&self, change: impl FnOnce(&mut StreamScaling)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut T)) {
         self.current.send_if_modified(|current| {
             let before = current.clone();
-            if let Some(scaling) = current {
-                change(scaling);
+            if let Some(report) = current {
+                change(report);
             }
             *current != before
         });
     }
 
     /// Keeps the register up to date while polled.
-    pub(crate) async fn publish(self, store: &impl RegisterStore) -> Infallible {
-        let mut stored: StreamScaling = loop {
-            match store.read_note(SCALING_KEY).await {
+    pub(super) async fn publish(self, store: &impl RegisterStore) -> Infallible {
+        let mut stored: T = loop {
+            match store.read_note(self.key).await {
                 Ok(text) => break serde_json::from_slice(&text).unwrap_or_default(),
-                Err(error) => debug!(%error, "failed to read the earlier scaling decisions; will retry"),
+                Err(error) => debug!(%error, key = self.key, "failed to read the earlier report; will retry"),
             }
             sleep(RETRY_DELAY).await;
         };
@@ -49,8 +55,8 @@ impl ScalingReport {
             let current = changes.borrow().clone().unwrap_or_default();
 
             let text = serde_json::to_vec(&current).expect("plain data always serializes to JSON");
-            while let Err(error) = store.note(SCALING_KEY, text.clone()).await {
-                debug!(%error, "failed to report a scaling decision; will retry");
+            while let Err(error) = store.note(self.key, text.clone()).await {
+                debug!(%error, key = self.key, "failed to write a report; will retry");
                 sleep(RETRY_DELAY).await;
             }
             stored = current;
