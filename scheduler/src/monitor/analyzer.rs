@@ -179,7 +179,7 @@ impl Analyzer {
         let addresses = status.members.values().map(|(peer, _)| peer.api_addr.as_str());
         found.extend(detect::host_tokens::find_problems(registry, addresses));
         let releases = Vec::from_iter(lock(&monitor.setups).values().map(|report| report.release));
-        found.extend(detect::upgrade::find_problem(registry, &releases));
+        found.extend(detect::releases::upgrade::find_problem(registry, &releases));
         found.extend(detect::dns::find_problems(registry, &monitor.node.dns.list_omitted()));
         found.extend(self.tasks.find_problems(inputs));
         found.extend(self.transitions.find_problems(inputs, &monitor.launch_progress, started));

@@ -5,10 +5,10 @@ pub(super) mod clones;
 pub(super) mod dns;
 mod flink;
 pub(super) mod host_tokens;
-mod needs;
 pub(super) mod offers;
 mod placement;
 mod queue;
+pub(super) mod releases;
 mod reports;
 mod reserve;
 mod routes;
@@ -18,7 +18,6 @@ pub(super) mod secrets;
 pub(super) mod tasks;
 pub(super) mod timing;
 pub(super) mod transitions;
-pub(super) mod upgrade;
 pub(super) mod verdicts;
 mod volumes;
 mod workloads;
@@ -56,7 +55,7 @@ pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
     problems.extend(flink::find_problems(inputs, &problems));
     problems.extend(runs::find_problems(inputs));
     problems.extend(schedules::find_problems(inputs));
-    problems.extend(needs::find_problems(inputs));
+    problems.extend(releases::needs::find_problems(inputs));
     problems.extend(secrets::find_problems(inputs));
     problems.extend(queue::find_problems(inputs));
     problems

@@ -50,7 +50,7 @@ impl DriverSurvey {
                     "stream {name} runs a program of its own; to upgrade it, rebuild it and submit it with --replace"
                 )),
                 kind if kind.follows_agent() && is_outdated => {
-                    if let Some(caller) = caller.as_ref().filter(|_| spec.principal.is_none()) {
+                    if let Some(caller) = &caller && spec.principal.is_none() {
                         survey.notes.push(format!(
                             "driver {name} has no owner, and its restart makes {caller} the owner; to avoid that, let \
                              its user run `tepui restart-driver {name}` first"

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use tepui_jobs_status::needs::{AgentLimit, LimitedAgent};
 
-use super::Inputs;
+use crate::monitor::detect::Inputs;
 use crate::monitor::jobs::with_drivers;
 use crate::monitor::object::Subject;
 use crate::monitor::problem::{self, Cause, Problem};
 
 const MAX_PROBLEMS_PER_DRIVER: usize = 100;
 
-pub(super) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Problem> {
+pub(in crate::monitor) fn find_problems(Inputs { registry, jobs, .. }: Inputs<'_>) -> Vec<Problem> {
     let usable =
         registry.agents.values().filter(|agent| !agent.deactivated && agent.unreachable_ms.is_none());
     let limited = usable.filter_map(|agent| {
