@@ -190,6 +190,19 @@ pub(super) fn ensure_not_gone(admission: AgentAdmission) -> anyhow::Result<()> {
 }
 
 pub(super) async fn read_masters(tls: &Tls, address: &str) -> anyhow::Result<News> {
+    let news = read_first_news(tls, address).await?;
+
+    // A standby publishes a change of the members only after a delay.
+    if let Some(leader) = news.leader.as_ref().filter(|leader| *leader != address)
+        && let Ok(current) = read_first_news(tls, leader).await
+        && current.serving()
+    {
+        return Ok(current);
+    }
+    Ok(news)
+}
+
+async fn read_first_news(tls: &Tls, address: &str) -> anyhow::Result<News> {
     let read_news = async {
         let request = build_client(tls)?.get(format!("https://{address}/tepui/v1/masters"));
         let response = request.header(ACCEPT, "application/json").send().await?.error_for_status()?;
