@@ -157,7 +157,7 @@ async fn kill_one_without_room(
                 return Ok(task);
             }
             Some(ReplacementObstacle::NoRoom) => {
-                format!("agent {host} takes no tasks; reactivate or drain it")
+                format!("agent {host} takes no tasks; reactivate it, or let its drain finish")
             }
             Some(ReplacementObstacle::OthersDown) => "another executor stopped working meanwhile".to_owned(),
             Some(ReplacementObstacle::OutdatedAgent) => {
