@@ -41,6 +41,7 @@ mod error;
 mod executor_tokens;
 mod fail_point;
 mod fetcher;
+mod file_lock;
 mod flags;
 mod gc;
 mod group_task;

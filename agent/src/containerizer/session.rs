@@ -1,7 +1,7 @@
 //! Interactive I/O of containers: the agent's end of a session's pipes or terminal, and input to a task's terminal,
 //! which the task's shim holds.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,6 +21,7 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::file_lock::FileLock;
 use crate::runtime_dir::spec::TerminalSize;
 use crate::shim::streams::PIPES;
 use crate::shim::terminal::{self, MAX_INPUT_BYTES, TerminalFrame};
@@ -60,6 +61,8 @@ pub(crate) struct Session {
 /// Exclusive right to write to a container's input.
 pub(crate) struct InputWriter {
     input: OwnedMutexGuard<InputSink>,
+    /// Excludes the other clients of a task's terminal, each of which opens the FIFO itself.
+    _lock: Option<FileLock>,
 }
 
 impl SessionStreams {
@@ -143,7 +146,7 @@ impl Session {
 
     /// Returns the right to write input, unless another client holds it.
     pub(crate) fn lock_input(&self) -> Option<InputWriter> {
-        self.input.clone().try_lock_owned().ok().map(|input| InputWriter { input })
+        self.input.clone().try_lock_owned().ok().map(|input| InputWriter { input, _lock: None })
     }
 
     fn readers(&self) -> std::sync::MutexGuard<'_, Vec<mpsc::Sender<OutputChunk>>> {
@@ -168,14 +171,10 @@ impl InputWriter {
             return Err(ErrorKind::NotFound.into());
         }
 
-        match pipe.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => return Err(error),
-        }
+        let Some(lock) = FileLock::try_acquire(pipe.try_clone()?)? else { return Ok(None) };
 
         let input = Arc::new(tokio::sync::Mutex::new(InputSink::Task(pipe::Sender::from_file(pipe)?)));
-        Ok(input.try_lock_owned().ok().map(|input| Self { input }))
+        Ok(input.try_lock_owned().ok().map(|input| Self { input, _lock: Some(lock) }))
     }
 
     /// Writes to the container's input; empty `data` means EOF. Waits until the container accepts it.
@@ -209,5 +208,30 @@ impl InputWriter {
             InputSink::Task(pipe) => pipe.write_all(&TerminalFrame::Resize(size).encode()).await,
             InputSink::Pipe(_) | InputSink::Closed => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_terminal_is_free_at_once_although_a_child_was_being_spawned() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("input");
+        mkfifo(&path, Mode::S_IRWXU).unwrap();
+        let _shim = pipe::OpenOptions::new().open_receiver(path).unwrap();
+        let attach = || InputWriter::for_task(dir.path(), Path::new("input")).unwrap();
+
+        let writer = attach().unwrap();
+        let InputSink::Task(pipe) = &*writer.input else { panic!("not the input of a task") };
+        let _copy_in_child = pipe.as_fd().try_clone_to_owned().unwrap();
+        assert!(attach().is_none());
+
+        drop(writer);
+
+        assert!(attach().is_some());
     }
 }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{entries, last_modified};
 use crate::config::Secret;
+use crate::file_lock::FileLock;
 use crate::loop_handle::LoopHandle;
 use crate::security::Security;
 
@@ -106,15 +107,14 @@ fn list_idle(root: &Path) -> Vec<IdleDir> {
 }
 
 /// Takes the lock that a receiver holds. The directory's owner may have put anything in its place.
-fn try_lock(dir: &Path) -> Option<File> {
+fn try_lock(dir: &Path) -> Option<FileLock> {
     if !fs::symlink_metadata(dir).ok()?.is_dir() {
         return None;
     }
 
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
     let file = File::options().read(true).custom_flags(flags.bits()).open(dir.join("lock")).ok()?;
-    file.try_lock().ok()?;
-    Some(file)
+    FileLock::try_acquire(file).ok()?
 }
 
 /// Blocking.

@@ -1,7 +1,7 @@
 //! Record files in a container's runtime directory, through which the agent and the shim communicate. Defines their
 //! format. A record of an unknown format version is rejected with an error that names the version.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use tepui_std_ext::tree::remove_tree;
 use super::secrets;
 use super::spec::ContainerSpec;
 use crate::error::shortage::retry_io;
+use crate::file_lock::FileLock;
 
 const FORMAT_VERSION: u32 = 1;
 
@@ -357,13 +358,8 @@ pub(crate) fn wait_for_unlock(dir: &Path) -> io::Result<()> {
 
 /// Locks the runtime directory, or returns `None` if a live shim holds the lock. The kernel releases the lock when the
 /// process exits for any reason.
-pub(crate) fn try_lock(dir: &Path) -> io::Result<Option<File>> {
-    let file = open_lock(dir)?;
-    match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(error),
-    }
+pub(crate) fn try_lock(dir: &Path) -> io::Result<Option<FileLock>> {
+    FileLock::try_acquire(open_lock(dir)?)
 }
 
 /// Returns the runtime directories of any agent whose lock a visible process has open. Blocking.
@@ -467,12 +463,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let lock = try_lock(dir).unwrap().unwrap();
-        reserve_exit(&lock).unwrap();
+        reserve_exit(lock.file()).unwrap();
         // Left by a shim that was killed before it linked the record.
-        lock.write_all_at(&[b'x'; 2 * EXIT_BYTES], 0).unwrap();
+        lock.file().write_all_at(&[b'x'; 2 * EXIT_BYTES], 0).unwrap();
         assert_eq!(read_exit(dir).unwrap(), None);
         let ended = ExitRecord::Ended { status: 0, kill_requested: false, exceeded: None };
-        write_reserved_exit(dir, &lock, &ended).unwrap();
+        write_reserved_exit(dir, lock.file(), &ended).unwrap();
         assert_eq!(read_exit(dir).unwrap(), Some(ended));
         assert!(try_lock(dir).unwrap().is_none(), "the lock must still be held");
         // A second record replaces the first, as it would a torn one.

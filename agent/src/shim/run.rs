@@ -130,7 +130,7 @@ fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> 
         return Err(OK);
     }
 
-    let outcome = spec.and_then(|spec| run_command(dir, spec, &lock, id, state));
+    let outcome = spec.and_then(|spec| run_command(dir, spec, lock.file(), id, state));
     let (exit, reusable) = outcome.unwrap_or_else(|error| {
         let message = error.to_string();
         send_status(id, &format!("failed {}", message.replace('\n', " ")));
@@ -138,7 +138,7 @@ fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> 
     });
 
     loop {
-        match (records::write_reserved_exit(dir, &lock, &exit), &exit) {
+        match (records::write_reserved_exit(dir, lock.file(), &exit), &exit) {
             (Ok(()), ExitRecord::Ended { status, kill_requested: false, exceeded: None }) if reusable => {
                 return Ok(*status);
             }
