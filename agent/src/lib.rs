@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! error, clock/, compression, kernel_files,    helpers, and the paths of the work directory
-//!   fail_point, layout, log_links
+//!   fail_point, file_lock, layout, log_links
 //! runtime_dir/, shim/                          the process beside each container, and the files that they share
 //! isolation, config, flags, addresses,         settings, and what follows from them
 //!   internal_ports, resources
