@@ -264,7 +264,8 @@ impl World {
             } else if self.faulty && self.rng.percent(5) {
                 let call = self.frameworks[framework].call(call::Type::Suppress);
                 self.framework_send(framework, call);
-            } else if self.rng.percent(15) {
+            } else if self.faulty && self.rng.percent(15) {
+                // This makes agents resend their updates, which after the faults would hide a broken retry timer.
                 self.update_framework(framework);
             }
             if self.faulty && self.rng.percent(15) {
