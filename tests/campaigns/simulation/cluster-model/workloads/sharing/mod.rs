@@ -66,7 +66,7 @@ impl World {
         !self.settings.sharing || self.sharing.phase == Phase::WindDown
     }
 
-    /// Returns whether every agent and tenant is connected, and the final quotas are set.
+    /// Returns whether every agent and tenant is connected, no offers are suppressed, and the final quotas are set.
     fn is_healed(&self) -> bool {
         let Some(node) = self.serving_node() else { return false };
         let registry = &self.nodes[node].registry;
@@ -77,6 +77,7 @@ impl World {
             && reachable == connected
             && self.network.isolated.is_empty()
             && self.frameworks.iter().all(|framework| framework.subscribed)
+            && registry.frameworks.values().all(|framework| framework.suppressed_roles.is_empty())
             && self.find_final_change(node).is_none()
     }
 }
