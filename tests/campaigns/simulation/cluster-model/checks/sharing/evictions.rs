@@ -300,6 +300,13 @@ impl Eviction<'_> {
             return Ok(());
         }
 
+        let is_withheld = |agent: &AgentId| taken.contains(agent) || !self.turn.is_responsive(agent);
+        // The end of such a task frees no room for the demand, but may leave more of its role's guarantee unmet.
+        let is_worse_if_ended = |task: &CountedTask| {
+            let may_have_ended = self.sure.iter().all(|sure| sure.key != task.key);
+            may_have_ended && is_withheld(&task.holding.agent) && task.holding.role != *role
+        };
+
         let gained = best.count_slots(agents.iter().copied(), role, *cpus).min(*max_tasks);
         for victim in &self.victims {
             let is_spared = |task: &CountedTask| {
@@ -308,12 +315,10 @@ impl Eviction<'_> {
             };
             let staying =
                 self.possible.iter().filter(|task| is_spared(task) || !self.is_leaving_for_demand(task));
-            let mut worst = base.with_tasks(staying);
+            let mut worst = base.with_tasks(staying.filter(|task| !is_worse_if_ended(task)));
             worst.hold(self.list_room_kept_for_drivers().chain(self.list_directed_offers()));
-            for agent in base.agents.keys() {
-                if taken.contains(agent) || !self.turn.is_responsive(agent) {
-                    worst.withhold(agent);
-                }
+            for agent in base.agents.keys().filter(|agent| is_withheld(agent)) {
+                worst.withhold(agent);
             }
 
             let slots = worst.count_slots(agents.iter().copied(), role, *cpus);
