@@ -93,8 +93,8 @@ impl ClusterChecker {
         Ok(())
     }
 
-    /// Returns whether the event's epoch is older than one that the agent has seen since it started. The agent must
-    /// then disconnect.
+    /// Returns whether the event's epoch is older than that of an order since the agent started. The agent must then
+    /// disconnect.
     pub(crate) fn is_stale_epoch(
         &mut self,
         agent: usize,
@@ -105,9 +105,13 @@ impl ClusterChecker {
         if epoch == 0 {
             return Err(format!("agent {agent} got an order without an epoch: {event:?}"));
         }
+
         let highest = self.epochs.entry((agent, instance)).or_default();
         let stale = epoch < *highest;
-        *highest = (*highest).max(epoch);
+        // TELL_ALL comes before the agent can tell that the master is of its cluster, so it must not adopt that epoch.
+        if event.r#type() != agent_link::event::Type::TellAll {
+            *highest = (*highest).max(epoch);
+        }
         Ok(stale)
     }
 }
