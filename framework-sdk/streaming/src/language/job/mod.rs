@@ -87,6 +87,7 @@ pub use spec::generator::Generator;
 #[cfg(test)]
 pub(crate) use spec::generator::NEXMARK_COLUMNS;
 pub use spec::guarantee::Guarantee;
+pub use spec::join::changing::TableFeed;
 pub(crate) use spec::join::changing::{ChangingTable, TableKind};
 pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{

@@ -116,7 +116,7 @@ pub struct LookupTable {
     /// The default of its joins.
     pub missing: Missing,
     /// `None` for a file.
-    pub(crate) feed: Option<TableFeed>,
+    pub feed: Option<TableFeed>,
 }
 
 /// A lookup join: appends the columns of each table row whose key equals the values of stream columns.

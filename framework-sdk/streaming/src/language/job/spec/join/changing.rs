@@ -56,8 +56,10 @@ pub(crate) enum TableKind {
     Kafka(Box<KafkaTopic>),
 }
 
+/// Where the rows of a table in PostgreSQL or Kafka come from, and how fresh they must be.
 #[derive(Clone, Debug)]
-pub(crate) struct TableFeed {
+#[non_exhaustive]
+pub struct TableFeed {
     pub(crate) kind: TableKind,
     pub(crate) wait: Duration,
     pub(crate) max_age: Duration,
