@@ -19,6 +19,9 @@ use crate::TEPUI;
 use crate::masters::rolling_restart::{restart_master, restart_order};
 use crate::streams::fixture::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once};
 
+const LEVEL_OF_0_1_0: u32 = 5;
+const LEVEL_OF_0_4_0: u32 = 11;
+
 /// Returns the executable to upgrade to, which may be written into `dir`.
 fn prepare_next_build(dir: &Path) -> anyhow::Result<PathBuf> {
     if previous_build() != TEPUI {
@@ -70,18 +73,52 @@ async fn count_running(stream: &SubmittedJob, kind: &str, executable: &Path) -> 
     Ok(stream.processes(kind).await?.iter().filter(is_running).count())
 }
 
-/// Returns a stream that sums the numbers that it receives over HTTP.
-fn build_sum(dir: &Path, executors: &str) -> anyhow::Result<Job> {
-    Ok(Job::from_toml_str(&format!(
+async fn get_feature_level(test: &TestCluster) -> anyhow::Result<u32> {
+    Ok(test.operator()?.get_raft(&test.cluster.masters()[0]).await?.feature_level())
+}
+
+/// Submits a stream that sums the numbers that it receives over HTTP, and sends it the first. Release 0.1.0 aggregates
+/// only in windows, so there the stream copies the numbers.
+async fn start_sum(test: &TestCluster, dir: &Path, executors: &str) -> anyhow::Result<SubmittedJob> {
+    let root = dir.display();
+    let level = get_feature_level(test).await?;
+
+    let mut keys = Vec::new();
+    if level > LEVEL_OF_0_1_0 {
+        keys.push("aggregate.values = [{ function = 'sum', column = 'n', as = 'sum' }]".to_owned());
+    }
+    if level < LEVEL_OF_0_4_0 {
+        // These agents provide no directory for WALs.
+        keys.push(format!("source.wal = '{root}/wal/{{agent}}'"));
+    }
+    let keys = keys.join("\n");
+
+    let job = Job::from_toml_str(&format!(
         "name = 'sum'
         role = 'shop'
-        source = {{ kind = 'http', listen = '127.0.0.1:0', columns = [{{ name = 'n', type = 'int' }}] }}
-        aggregate.values = [{{ function = 'sum', column = 'n', as = 'sum' }}]
-        sink = {{ kind = 'files', path = '{0}/sums' }}
-        checkpoint.path = '{0}/sum-state'
-        executors = {executors}",
-        dir.display()
-    ))?)
+        source.kind = 'http'
+        source.listen = '127.0.0.1:0'
+        source.columns = [{{ name = 'n', type = 'int' }}]
+        {keys}
+        sink = {{ kind = 'files', path = '{root}/sums' }}
+        checkpoint.path = '{root}/sum-state'
+        executors = {executors}"
+    ))?;
+    let stream = SubmittedJob::new(test, job, &[]).await?;
+    stream.send(Some(1), r#"{"n":1}"#).await?;
+    Ok(stream)
+}
+
+/// Returns the sum of the numbers according to the output of the stream that [`start_sum`] submits.
+fn read_sum(job: &Job) -> anyhow::Result<u64> {
+    let mut rows = Vec::new();
+    for file in tepui_streaming::local::published_files(&job.sink.path)? {
+        for line in fs::read_to_string(file)?.lines().skip(1) {
+            rows.push(line.parse::<u64>()?);
+        }
+    }
+
+    if job.aggregate.is_some() { rows.pop().context("no output") } else { Ok(rows.iter().sum()) }
 }
 
 /// Runs the command under a sender of numbered requests, and checks that each was counted once.
@@ -108,9 +145,7 @@ async fn upgrade_under_sender(new: &Path, test: &TestCluster, stream: &Submitted
     assert_eq!(stream.processes(EXECUTOR).await?.len(), 2);
     assert_eq!(receiver_addresses(&stream.job).len(), 2);
     assert_eq!(stream.stop().await?, sent);
-
-    let last = tepui_streaming::local::published_files(&stream.job.sink.path)?.pop().context("no output")?;
-    assert_eq!(fs::read_to_string(last)?.lines().last(), Some(&*(sent * (sent + 1) / 2).to_string()));
+    assert_eq!(read_sum(&stream.job)?, sent * (sent + 1) / 2);
     Ok(())
 }
 
@@ -154,8 +189,7 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
     ))?;
     let stream = SubmittedJob::new(&test, job.clone(), &[]).await?;
     stream.wait_for_progress().await?;
-    let sum = SubmittedJob::new(&test, build_sum(dir.path(), "{ count = 2, cpus = 0.1 }")?, &[]).await?;
-    sum.send(Some(1), r#"{"n":1}"#).await?;
+    let sum = Box::pin(start_sum(&test, dir.path(), "{ count = 2, cpus = 0.1 }")).await?;
 
     let old = test.cluster.executable().to_owned();
     let new = prepare_next_build(dir.path())?;
@@ -207,9 +241,13 @@ async fn receivers_without_room_for_a_successor_are_replaced_only_if_they_can_st
     let mut options = harness::stable_options(&previous_build(), 1, 2);
     options.resources = "cpus:3;mem:4096;disk:1024;ports:[31000-32000]".to_owned();
     let mut test = harness::start(options).await?;
+    if get_feature_level(&test).await? == LEVEL_OF_0_1_0 {
+        // A new driver admits no receiver of that release, so none waits for a successor.
+        return Ok(());
+    }
+
     let dir = tempfile::tempdir()?;
-    let sum = SubmittedJob::new(&test, build_sum(dir.path(), "{ count = 2, cpus = 2 }")?, &[]).await?;
-    sum.send(Some(1), r#"{"n":1}"#).await?;
+    let sum = Box::pin(start_sum(&test, dir.path(), "{ count = 2, cpus = 2 }")).await?;
 
     let new = prepare_next_build(dir.path())?;
     test.cluster.set_executable(new.clone());
