@@ -73,6 +73,13 @@ async fn count_running(stream: &SubmittedJob, kind: &str, executable: &Path) -> 
     Ok(stream.processes(kind).await?.iter().filter(is_running).count())
 }
 
+async fn wait_for_executors(stream: &SubmittedJob, executable: &Path, count: usize) -> anyhow::Result<()> {
+    eventually(&format!("{count} executors"), || async {
+        (count_running(stream, EXECUTOR, executable).await.ok()? == count).then_some(())
+    })
+    .await
+}
+
 async fn get_feature_level(test: &TestCluster) -> anyhow::Result<u32> {
     Ok(test.operator()?.get_raft(&test.cluster.masters()[0]).await?.feature_level())
 }
@@ -88,7 +95,7 @@ async fn start_sum(test: &TestCluster, dir: &Path, executors: &str) -> anyhow::R
         keys.push("aggregate.values = [{ function = 'sum', column = 'n', as = 'sum' }]".to_owned());
     }
     if level < LEVEL_OF_0_4_0 {
-        // These agents provide no directory for WALs.
+        // Agents before 0.4.0 provide no directory for WALs.
         keys.push(format!("source.wal = '{root}/wal/{{agent}}'"));
     }
     let keys = keys.join("\n");
@@ -147,6 +154,35 @@ async fn upgrade_under_sender(new: &Path, test: &TestCluster, stream: &Submitted
     assert_eq!(stream.stop().await?, sent);
     assert_eq!(read_sum(&stream.job)?, sent * (sent + 1) / 2);
     Ok(())
+}
+
+/// A new driver admits no receiver of release 0.1.0, so all of them exit at once. If a receiver's agent takes no
+/// tasks, the stream is reported as stalled until that agent is reactivated.
+async fn upgrade_receivers_of_0_1_0(
+    new: &Path,
+    test: &TestCluster,
+    sum: &SubmittedJob,
+    agent: &str,
+) -> anyhow::Result<()> {
+    run(new, test, "quota set shop --limit cpus:1 --force").await?;
+    let refusal = run(new, test, "cluster upgrade").await.err().context("no refusal")?.to_string();
+    assert!(refusal.contains("sum was not replaced, because role shop exceeds its quota"), "{refusal}");
+    assert_eq!(sum.register().await?.generation, 1);
+    run(new, test, "quota remove shop").await?;
+
+    run(new, test, &format!("agents deactivate {agent}")).await?;
+    run(new, test, "cluster upgrade").await?;
+    wait_for_executors(sum, new, 1).await?;
+    wait_for_problem(new, test, "waiting for its receivers: 1 of 2 executors run").await?;
+
+    run(new, test, &format!("agents reactivate {agent}")).await?;
+    wait_for_executors(sum, new, 2).await?;
+    let has_recovered =
+        || async { (!run(new, test, "status").await.ok()?.contains("stalled")).then_some(()) };
+    eventually("the end of the stall", has_recovered).await?;
+
+    // Nothing is left to replace, so this checks that the stream accepts records again, and has kept its first.
+    upgrade_under_sender(new, test, sum).await
 }
 
 /// Checks that the commands of an executable read the cluster and its stream.
@@ -241,11 +277,7 @@ async fn receivers_without_room_for_a_successor_are_replaced_only_if_they_can_st
     let mut options = harness::stable_options(&previous_build(), 1, 2);
     options.resources = "cpus:3;mem:4096;disk:1024;ports:[31000-32000]".to_owned();
     let mut test = harness::start(options).await?;
-    if get_feature_level(&test).await? == LEVEL_OF_0_1_0 {
-        // A new driver admits no receiver of that release, so none waits for a successor.
-        return Ok(());
-    }
-
+    let old_level = get_feature_level(&test).await?;
     let dir = tempfile::tempdir()?;
     let sum = Box::pin(start_sum(&test, dir.path(), "{ count = 2, cpus = 2 }")).await?;
 
@@ -257,6 +289,11 @@ async fn receivers_without_room_for_a_successor_are_replaced_only_if_they_can_st
     }
 
     let (agent, _) = receiver_addresses(&sum.job).remove(0);
+    if old_level == LEVEL_OF_0_1_0 {
+        // That release is the exception: its receivers exit even if they cannot start again.
+        return Box::pin(upgrade_receivers_of_0_1_0(&new, &test, &sum, &agent)).await;
+    }
+
     run(&new, &test, &format!("agents deactivate {agent}")).await?;
     let refusal = run(&new, &test, "cluster upgrade").await.unwrap_err().to_string();
     assert!(refusal.contains("takes no tasks"), "{refusal}");
